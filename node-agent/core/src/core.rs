@@ -15,6 +15,7 @@ use crate::input::Input;
 use crate::lease::Lease;
 use crate::masters::KnownMasters;
 use crate::memory::BoundedMap;
+use crate::notice::SignalState;
 use crate::task::{Phase, Stop, Task};
 
 /// Tombstones kept; older ones guard only against directives that the fence refuses anyway.
@@ -198,6 +199,7 @@ impl AgentCore {
             }
             Input::HostLoad(load) => self.on_host_load(load),
             Input::HostUsage(samples) => self.on_host_usage(samples),
+            Input::SignalUnhandled(key) => self.on_signal_unhandled(now_ms, key),
             Input::Isolation(isolation) => self.on_isolation(isolation),
             Input::Fitness(result) => self.on_fitness(Judge::HealthCheck, result),
             Input::Room(result) => self.on_fitness(Judge::Room, result),
@@ -311,11 +313,18 @@ impl AgentCore {
                 continue;
             };
             if let Some((signal, after_ms)) = task.memo.warning
-                && !task.warned
                 && wall_ms >= since_ms.saturating_add(after_ms)
             {
-                task.warned = true;
-                effects.push(Effect::Warn { key: *key, signal });
+                let is_retry = task.stop.is_none()
+                    && matches!(task.limit_signal, SignalState::Pending { retry_ms } if retry_ms <= now_ms);
+                if is_retry || task.limit_signal == SignalState::Scheduled {
+                    task.limit_signal = SignalState::Sent;
+                    effects.push(Effect::Warn {
+                        key: *key,
+                        signal,
+                        is_retry,
+                    });
+                }
             }
             if let Some(stop) = &mut task.stop
                 && now_ms >= stop.kill_at_ms

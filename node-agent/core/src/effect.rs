@@ -78,6 +78,8 @@ pub enum Effect {
         key: TaskKey,
         /// The signal's number.
         signal: u8,
+        /// An earlier try found no handler.
+        is_retry: bool,
     },
     /// Pass on a signal that somebody has sent to the task's job.
     Deliver {

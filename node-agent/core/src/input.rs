@@ -184,6 +184,8 @@ pub enum Input {
     },
     /// What the processes of tasks have used so far, with the memory that they have now.
     HostUsage(Vec<(TaskKey, berth_types::HostUsage)>),
+    /// Answer to [`Effect::Warn`](crate::Effect::Warn) if no process has a handler yet.
+    SignalUnhandled(TaskKey),
     /// Answer to [`Effect::Probe`](crate::Effect::Probe).
     Probed {
         /// Which task.

@@ -12,6 +12,20 @@ use crate::core::{AgentCore, job_range};
 use crate::effect::{Effect, TaskMessage};
 use crate::task::Phase;
 
+/// How often a pending signal looks for a handler.
+const SIGNAL_RETRY_MS: u64 = 1_000;
+
+/// The delivery of the signal before a task's time limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SignalState {
+    Scheduled,
+    Sent,
+    /// No process had a handler, as while a program imports its libraries.
+    Pending {
+        retry_ms: u64,
+    },
+}
+
 /// Tasks that are over and have a checkpoint that is being looked at.
 pub(crate) type Leavers = BTreeMap<TaskKey, Departure>;
 
@@ -54,9 +68,20 @@ impl AgentCore {
                 .as_mut()
                 .filter(|_| key.epoch == time.epoch)
             {
-                task.warned &= time.after_ms <= *after_ms;
+                if time.after_ms > *after_ms {
+                    task.limit_signal = SignalState::Scheduled;
+                }
                 *after_ms = time.after_ms;
             }
+        }
+    }
+
+    pub(crate) fn on_signal_unhandled(&mut self, now_ms: u64, key: TaskKey) {
+        if let Some(task) = self.tasks.get_mut(&key)
+            && task.limit_signal == SignalState::Sent
+        {
+            let retry_ms = now_ms + SIGNAL_RETRY_MS;
+            task.limit_signal = SignalState::Pending { retry_ms };
         }
     }
 

@@ -15,6 +15,7 @@ use berth_agent_protocol::LaunchTask;
 use berth_types::{LostNodeRule, TaskExit, TaskInventory, TaskProgress};
 use serde::{Deserialize, Serialize};
 
+use crate::notice::SignalState;
 use crate::prepare::{DamagedCheckpoint, Prepared};
 use crate::usage::Meter;
 
@@ -146,8 +147,8 @@ pub(crate) struct Task {
     pub(crate) progress: Option<Progress>,
     pub(crate) figures: berth_types::curves::Gathered,
     pub(crate) damaged: Vec<DamagedCheckpoint>,
-    /// It has had the signal before its time limit.
-    pub(crate) warned: bool,
+    /// The delivery of the signal before its time limit.
+    pub(crate) limit_signal: SignalState,
     /// The newest signal of people that it has had.
     pub(crate) delivered: u32,
     /// It could start but for its GPUs, since then.
@@ -169,7 +170,7 @@ impl Task {
             progress: None,
             figures: Default::default(),
             damaged: Vec::new(),
-            warned: false,
+            limit_signal: SignalState::Scheduled,
             delivered: 0,
             gpu_wait_since_ms: None,
             meter: Meter::default(),

@@ -536,9 +536,14 @@ impl Agent {
     }
 
     /// Signals a task before its time limit.
-    pub(crate) fn warn(&self, key: TaskKey, signal: u8) {
+    pub(crate) fn warn(&self, key: TaskKey, signal: u8, is_retry: bool) {
         let (layout, first) = (self.layout.clone(), self.core.pid_of(key));
-        crate::blocking::spawn(move || signals::before_limit(key, first, signal, &layout));
+        let out = self.out.clone();
+        crate::blocking::spawn(move || {
+            if !signals::before_limit(key, first, signal, is_retry, &layout) {
+                out.send(Event::Fact(Input::SignalUnhandled(key)));
+            }
+        });
     }
 
     pub(crate) fn deliver(&self, key: TaskKey, delivery: berth_types::Delivery) {

@@ -40,7 +40,11 @@ pub(crate) fn carry_out(agent: &mut Agent, effect: Effect) {
             signal,
             by_node,
         } => agent.signal(key, signal, by_node),
-        Effect::Warn { key, signal } => agent.warn(key, signal),
+        Effect::Warn {
+            key,
+            signal,
+            is_retry,
+        } => agent.warn(key, signal, is_retry),
         Effect::Deliver { key, delivery } => agent.deliver(key, delivery),
         Effect::TellStop { key, cause } => agent.tell_stop(key, cause),
         Effect::PersistExit { key, exit } => record(agent, key, exit),

@@ -15,14 +15,23 @@ use crate::keeper::orphans::{marked_task, processes_of};
 use crate::launch::slurm::script_file;
 use crate::layout::Layout;
 
-/// The signal before the time limit. `first` is the task's first process.
-pub(crate) fn before_limit(key: TaskKey, first: Option<u32>, number: u8, layout: &Layout) {
+/// The signal before the time limit. `first` is the task's first process. False if the signal has to wait for a handler.
+pub(crate) fn before_limit(
+    key: TaskKey,
+    first: Option<u32>,
+    number: u8,
+    is_retry: bool,
+    layout: &Layout,
+) -> bool {
     match TaskManifest::of(layout, key)
         .ok()
         .and_then(|manifest| manifest.warned)
     {
-        Some(to) => deliver(key, first, (number, to), layout),
-        None => warn::send(key, number, layout),
+        Some(to) => {
+            deliver(key, first, (number, to), layout);
+            true
+        }
+        None => warn::send(key, number, is_retry, layout),
     }
 }
 

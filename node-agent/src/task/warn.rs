@@ -25,14 +25,14 @@ const FATAL: [(Signal, &str); 7] = [
 /// So much of a script is read.
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
-/// Sends it to the processes of a task that handle it. The others would end; if none does, the task's log says so.
-pub(crate) fn send(key: TaskKey, number: u8, layout: &Layout) {
+/// Sends it to the processes of a task that handle it. The others would end. False if none does, which the task's log says once.
+pub(crate) fn send(key: TaskKey, number: u8, is_retry: bool, layout: &Layout) -> bool {
     let tasks_dir = layout.tasks();
     let (Some(signal), Ok(manifest)) = (
         Signal::from_named_raw(number.into()),
         TaskManifest::of(layout, key),
     ) else {
-        return;
+        return false;
     };
     let mut count = 0;
     for pid in processes_of(key.job, manifest.uid(), &tasks_dir) {
@@ -44,14 +44,15 @@ pub(crate) fn send(key: TaskKey, number: u8, layout: &Layout) {
             count += 1;
         }
     }
-    tracing::info!(job = %key.job, rank = %key.rank, signal = number, processes = count, "the time limit is near");
-    if count == 0 {
-        manifest::tell(
-            layout,
-            key,
-            &format!("the time limit is near, and no process of this task handles signal {number}"),
+    if count > 0 {
+        tracing::info!(job = %key.job, rank = %key.rank, signal = number, processes = count, "the time limit is near");
+    } else if !is_retry {
+        let text = format!(
+            "the time limit is near, and no process of this task handles signal {number}; it stays pending until one does"
         );
+        manifest::tell(layout, key, &text);
     }
+    count > 0
 }
 
 pub(super) fn is_handled_by(process: Pid, number: u8) -> bool {

@@ -153,3 +153,31 @@ fn a_script_is_told_once_why_it_is_stopped() {
     );
     assert_eq!(stop(), []);
 }
+
+#[test]
+fn the_signal_before_the_time_limit_stays_pending_until_it_is_handled() {
+    let (mut bench, key) = (Bench::connected(), key(1, 2, 0));
+    let mut launch = crate::bench::launch(key);
+    launch.time_limit_ms = 60_000;
+    launch.rules.signal = Some(berth_types::rules::LimitSignal {
+        signal: 10,
+        before_ms: 48_500,
+    });
+    bench.run_task(launch);
+    let next_second = |bench: &mut Bench| {
+        bench
+            .tick(1_000)
+            .into_iter()
+            .find_map(|effect| match effect {
+                Effect::Warn { is_retry, .. } => Some(is_retry),
+                _ => None,
+            })
+    };
+    assert_eq!(next_second(&mut bench), None);
+    assert_eq!(next_second(&mut bench), Some(false));
+    for _ in 0..3 {
+        bench.step(Input::SignalUnhandled(key));
+        assert_eq!(next_second(&mut bench), Some(true));
+    }
+    assert_eq!(next_second(&mut bench), None, "it arrives once");
+}

@@ -150,7 +150,8 @@ async fn time_limits_are_changed_and_a_signal_is_no_end() {
         job q.toml 'command = "sleep 600"' 'queue = "brief"'
         berth submit q.toml --set time_limit=2h || true; berth submit q.toml --set priority=4 || true
         berth submit q.toml; till 'is 1 running'; berth time-limit 1 +1m; berth time-limit 1 1ms || berth time-limit 1 1ms --yes; till 'is 1 timed_out'; berth job 1
-        echo '[ ! -f saved ] || exec cat saved; trap "echo second part > saved; exit 0" USR1; while :; do sleep 0.1; done' > train
+        echo '[ ! -f saved ] || exec cat saved; until grep -q pending $BERTH_TASK_DIR/stderr.log; do sleep 0.1; done
+            trap "echo second part > saved; exit 0" USR1; while :; do sleep 0.1; done' > train
         job s.toml 'command = ["sh", "train"]' 'time_limit = "1h"' 'signal = "USR1@3597s"' 'restart.after_time_limit = true' \
             'checkpoint.watch = "saved"'
         berth submit s.toml --logs"#;
