@@ -45,17 +45,20 @@ impl Spare {
         let before = std::mem::take(self).since_ms;
         let mut pays = None;
         for node in candidates(view) {
-            self.next_ms = Some(view.now_ms.saturating_add(APART_MS));
+            let next_ms = self
+                .next_ms
+                .get_or_insert(view.now_ms.saturating_add(APART_MS));
             let Some(found) = emptied(node, view) else {
                 continue;
             };
             let since_ms = before.get(&node.id).copied();
             let since_ms = since_ms.unwrap_or(view.now_ms);
-            let held_ms = view.now_ms.saturating_sub(since_ms.max(found.since_ms));
-            if held_ms > found.lost_ms && pays.is_none() {
+            let break_even_ms = since_ms.max(found.since_ms).saturating_add(found.lost_ms);
+            if view.now_ms > break_even_ms && pays.is_none() {
                 // If nothing comes of it, it is the others' turn.
                 pays = Some(found.bundle);
             } else {
+                *next_ms = break_even_ms.saturating_add(1).min(*next_ms);
                 self.since_ms.insert(node.id, since_ms);
             }
         }

@@ -30,6 +30,20 @@ fn node(name: &str) -> NodeSpec {
     }
 }
 
+fn pool(nodes: u32) -> Pool {
+    Pool {
+        name: "p".to_owned(),
+        node: Arc::new(node("")),
+        nodes,
+        coming: 0,
+        min_nodes: 0,
+        max_nodes: 4,
+        boot_ms: 1,
+        price_per_hour: 1.0,
+        denied_until_ms: 0,
+    }
+}
+
 impl Lab {
     fn new(nodes: u32) -> Self {
         let policy = by_name("autoscale:scan=10,idle=30+fifo").expect("it is listed");
@@ -87,17 +101,7 @@ impl Lab {
     }
 
     fn ask(&mut self, now_s: u64) -> Plan {
-        let pool = Pool {
-            name: "p".to_owned(),
-            node: Arc::new(node("")),
-            nodes: self.state.nodes.len() as u32,
-            coming: 0,
-            min_nodes: 0,
-            max_nodes: 4,
-            boot_ms: 1,
-            price_per_hour: 1.0,
-            denied_until_ms: 0,
-        };
+        let pool = pool(self.state.nodes.len() as u32);
         let view = View {
             round: 1,
             seed: 1,
@@ -138,4 +142,38 @@ fn nodes_that_wait_for_the_others_of_a_gang_are_kept() {
     lab.submit(3);
     let wanting = lab.ask(140);
     assert_eq!((sized(&wanting), wanting.keep_nodes.len()), (Some(3), 2));
+}
+
+#[test]
+fn consolidation_wakes_at_the_break_even_time() {
+    use crate::lab;
+    let mut lab = lab::Lab::new();
+    let mut policy = crate::policy("autoscale:scan=1,consolidate=yes+fifo");
+    let mut round = |lab: &mut lab::Lab| {
+        let plan = decide(&mut *policy, &lab.view(), &PlanLimits::default());
+        lab.carry_out(&plan);
+        plan
+    };
+    for name in ["p-0", "p-1"] {
+        lab.add_node(NodeSpec {
+            labels: node(name).labels,
+            ..lab::node(name, 2, "a100")
+        });
+    }
+    lab.pools.push(pool(2));
+    let jobs = [(); 3].map(|()| lab.submit(lab::job(1, 1_000)).unwrap());
+    round(&mut lab);
+    lab.now_ms += 5_000;
+    jobs.iter().for_each(|job| lab.run(*job));
+    let full = lab.state.nodes.values().find(|node| node.jobs.len() == 2);
+    let ended = *full.unwrap().jobs.keys().next().unwrap();
+    lab.end(ended, 0);
+    assert_eq!(round(&mut lab).wake_ms, None, "no job has a checkpoint");
+    lab.now_ms += 1_000;
+    lab.save(jobs.into_iter().find(|job| *job != ended).unwrap());
+    let early = round(&mut lab);
+    assert!(early.bundles.is_empty());
+    assert_eq!(early.wake_ms, Some(lab.now_ms + 5_001), "a start takes 5 s");
+    lab.now_ms += 5_001;
+    assert_eq!(round(&mut lab).bundles.len(), 1);
 }

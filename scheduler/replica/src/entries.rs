@@ -159,6 +159,17 @@ impl Leader<'_> {
             {
                 self.rounds.want_for_policy()
             }
+            // An attempt's first checkpoint lets a pool consolidate its node.
+            (Command::RecordCheckpoint { job, .. }, _)
+                if !self.config.pools.is_empty()
+                    && let Some(job) = self.state.job(*job)
+                    && job
+                        .checkpoints
+                        .get(1)
+                        .is_none_or(|previous| previous.epoch != job.epoch) =>
+            {
+                self.rounds.want()
+            }
             (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.want(),
             (
                 Command::RecordProgress { .. }
