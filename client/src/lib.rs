@@ -22,6 +22,7 @@ pub mod follow;
 pub mod local_cluster;
 pub mod logs;
 pub mod lookup;
+pub mod node_names;
 pub mod rerun;
 mod submit;
 #[cfg(test)]

@@ -57,3 +57,13 @@ pub fn names_in(lists: &[String]) -> Result<Vec<String>, Failure> {
     }
     Ok(names)
 }
+
+/// As [`names_in`], with node names for loopback addresses.
+pub async fn nodes_in(
+    client: &berth_client::Client,
+    lists: &[String],
+) -> Result<Vec<String>, Failure> {
+    let mut names = names_in(lists)?;
+    berth_client::node_names::resolve(client, &mut names).await?;
+    Ok(names)
+}

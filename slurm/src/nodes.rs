@@ -1,38 +1,13 @@
 //! Nodes that options name. On a single machine, a job's list of nodes has loopback addresses, so those count as names too.
 
-use std::net::IpAddr;
-
-use berth_client::{Client, Error};
+use berth_client::node_names::is_address;
+pub(super) use berth_client::node_names::{rename, resolve};
 use berth_slurm::options::Options;
 use berth_slurm::settings::Settings;
 use berth_slurm::values;
-use berth_types::NodeView;
 
 use super::host::Host;
 use super::{Done, refuse};
-
-fn is_address(name: &str) -> bool {
-    name.parse::<IpAddr>()
-        .is_ok_and(|address| address.is_loopback())
-}
-
-/// Replaces each loopback address by the name of its node.
-pub(super) fn rename(nodes: &[NodeView], names: &mut [String]) {
-    for name in names.iter_mut().filter(|name| is_address(name)) {
-        let named = nodes.iter().find(|node| node.spec.name == *name);
-        if let Some(node) = named.or_else(|| nodes.iter().find(|node| node.spec.address == *name)) {
-            name.clone_from(&node.spec.name);
-        }
-    }
-}
-
-/// As [`rename`], with a call only if there is an address.
-pub(super) async fn resolve(client: &Client, names: &mut [String]) -> Result<(), Error> {
-    if names.iter().any(|name| is_address(name)) {
-        rename(&client.nodes().await?, names);
-    }
-    Ok(())
-}
 
 /// With names for the addresses in a filter such as `--nodelist`.
 pub(super) async fn in_filter(

@@ -67,7 +67,7 @@ class Scripts(Case):
 
     def test_a_job_starts_in_the_first_of_its_partitions_that_has_room(self) -> None:
         queues = "berth queue set batch --nodes n1; berth queue set gpu --nodes n2; sbatch --exclusive --wrap 'sleep 600'; is 1 RUNNING"
-        self.says(f"{queues}; srun -Q -p batch,gpu printenv SLURM_JOB_PARTITION SLURMD_NODENAME", "gpu", "n2")
+        self.says(f"{queues}; srun -Q -p batch,gpu printenv SLURM_JOB_PARTITION BERTH_NODE_NAME", "gpu", "n2")
 
     def test_a_released_element_of_a_held_array_has_its_own_line(self) -> None:
         script = "sbatch -H -a 0-2 -b now+1hour --wrap true; scontrol release 1_2; squeue -h -S r -o '%i %r'"

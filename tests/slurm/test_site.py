@@ -89,11 +89,17 @@ class Site(unittest.TestCase):
             host=$(srun -Q -N2 scontrol show hostnames | tail -1); echo $host
             sinfo -h -n $host -o %N
             scontrol show node $host | grep -Po 'NodeName=\\K\\S+'
-            sbatch -QW -w $host -o out --wrap "printenv SLURMD_NODENAME; srun -w $host printenv SLURMD_NODENAME"; cat out
+            sbatch -QW -w $host -o out --wrap 'berth node $SLURMD_NODENAME -o name; srun -w $SLURMD_NODENAME printenv BERTH_NODE_NAME'; cat out
             sbatch -QH --wrap true; scontrol update JobId=3 ExcNodeList=$host; squeue -h -j 3 -o %x
-            scontrol create PartitionName=one Nodes=$host; sinfo -h -p one -o %N"""
+            scontrol create PartitionName=one Nodes=$host; sinfo -h -p one -o %N
+            berth run --set nodes=$host printenv BERTH_NODE_NAME 2> /dev/null
+            echo 'scontrol show hostnames | grep -nx $SLURMD_NODENAME' > position
+            sbatch -QW -N2 -o out --wrap 'sh position; srun sh position | sort'; cat out
+            berth run --set nodes=$host sh -c 'echo $SLURMD_NODENAME $SLURM_JOB_NODELIST' 2> /dev/null
+            berth drain $host -o name"""
         for flag, name in {"": "n2", "--name-by-address": "127.0.0.12"}.items():
             where = f"unset BERTH_ADDR; export BERTH_DIR={self.home}/{name}"
             self.addCleanup(self.shell, f"{where}; berth down")
             said = self.shell(f"{where}; berth up --masters 1 --agents 2 {flag}; {script}")
-            self.assertEqual(said[-7:], ["127.0.0.12", *[name] * 6], said)
+            positions = ["1:127.0.0.11", "1:127.0.0.11", "2:127.0.0.12", "127.0.0.12 127.0.0.12"]
+            self.assertEqual(said[-13:], ["127.0.0.12", *[name] * 7, *positions, name], said)

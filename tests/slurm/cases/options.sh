@@ -37,7 +37,7 @@ say "srun -w n1 -n3 -W1 sh -c '[ \$SLURM_PROCID = 1 ] || exec sleep 60' 2>&1 | g
 
 # Each name in a job's variables is one that the commands know.
 run "-w n2 --wrap 'for node in \$SLURMD_NODENAME \$(scontrol show hostnames); do sinfo -h -p batch -n \$node -o %N;" \
-    "squeue -h -t R -w \$node -o %j; sbatch -Q -W -w \$node -o inner --wrap \"printenv SLURMD_NODENAME\"; tr n N < inner; done'"
+    "squeue -h -t R -w \$node -o %j; sbatch -Q -W -w \$node -o inner --wrap \"printenv SLURMD_NODENAME\"; cat inner; done'"
 say "squeue -h -w n9"
 for what in lic res step; do say "scontrol show $what --json | head -c 1; echo"; done
 

@@ -9,7 +9,7 @@ use crate::args::{QueueAction, QueueSet, ReservationAction};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::show::queue;
-use berth_frontend::values::names_in;
+use berth_frontend::values::nodes_in;
 
 /// `berth queues`.
 pub(crate) async fn list(context: &Context) -> Outcome {
@@ -74,7 +74,7 @@ pub(crate) async fn reserve(context: &Context, action: ReservationAction) -> Out
     let (text, name) = match action {
         ReservationAction::Delete { name } => (client.delete_reservation(&name).await?, name),
         ReservationAction::Set(set) => {
-            let nodes = names_in(set.nodes.as_slice())?;
+            let nodes = nodes_in(&client, set.nodes.as_slice()).await?;
             if nodes.is_empty() && set.nodes.is_some() {
                 return Err(Failure::usage(
                     "--nodes names no node",

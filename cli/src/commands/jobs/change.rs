@@ -7,7 +7,7 @@ use berth_client::change::{self, requeue};
 use berth_client::lookup::{elements, find, id_of};
 use berth_client::rerun::{Rerun, submit_again};
 use berth_client::{Client, Error};
-use berth_frontend::values::names_in;
+use berth_frontend::values::nodes_in;
 use berth_job::summary::label;
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;
@@ -187,13 +187,11 @@ pub(crate) async fn update(context: &Context, args: Update) -> Outcome {
         other_queues: queues.collect(),
         account: args.account,
         qos: args.qos,
-        exclude_nodes: args
-            .exclude_nodes
-            .map(|list| match list.is_empty() {
-                true => Ok(Vec::new()),
-                false => names_in(&[list]),
-            })
-            .transpose()?,
+        exclude_nodes: match args.exclude_nodes {
+            Some(list) if list.is_empty() => Some(Vec::new()),
+            Some(list) => Some(nodes_in(&client, &[list]).await?),
+            None => None,
+        },
         ..Revision::default()
     };
     let mut update = JobUpdate {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use berth_api::Accepted;
 use berth_client::attach::input::Source;
 use berth_client::follow::{Whose, to_the_end, warn};
+use berth_client::node_names::resolve_in_job;
 use berth_client::{Client, Error};
 use berth_job::json::full;
 use berth_job::summary::{outcome_text, was_needless};
@@ -52,6 +53,9 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
         ));
     }
     let client = context.client()?;
+    for spec in specs(&mut workflow) {
+        resolve_in_job(&client, spec).await?;
+    }
     upload::send(&client, specs(&mut workflow), args.yes).await?;
     let accepted = client.submit_workflow(args.key, &workflow).await;
     let mut accepted = accepted.inspect_err(|error| tell_fate(&workflow, error))?;
@@ -225,6 +229,7 @@ pub(crate) async fn of_command(
     let mut spec = Arc::unwrap_or_clone(spec);
     args.accounting.apply(&mut spec);
     tell_where_called(&mut spec, &directory);
+    resolve_in_job(client, &mut spec).await?;
     upload::send(client, [&mut spec], args.yes).await?;
     Ok((spec, after))
 }

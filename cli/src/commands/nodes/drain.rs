@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
 
 use berth_client::Client;
-use berth_frontend::values::names_in;
+use berth_frontend::values::nodes_in;
 use berth_types::{JobId, JobView};
 
 use super::node;
@@ -38,7 +38,7 @@ pub(crate) async fn run(context: &Context, drain: &Drain) -> Outcome {
 
 /// Jobs with tasks on these nodes that have work to lose.
 async fn moved(client: &Client, lists: &[String]) -> Result<Vec<JobView>, Failure> {
-    let names: BTreeSet<String> = names_in(lists)?.into_iter().collect();
+    let names: BTreeSet<String> = nodes_in(client, lists).await?.into_iter().collect();
     let nodes = client.nodes().await?;
     let named = nodes.iter().filter(|node| names.contains(&node.spec.name));
     let ids: BTreeSet<JobId> = named.flat_map(|node| node.jobs.iter().copied()).collect();

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use berth_client::Client;
-use berth_frontend::values::names_in;
+use berth_frontend::values::nodes_in;
 use berth_proto::v1;
 use berth_types::NodeView;
 use berth_types::hostlist;
@@ -60,7 +60,8 @@ pub(crate) async fn one(context: &Context, args: Node) -> Outcome {
         (Some(NodeAction::Remove { nodes }), _) => {
             change(context, &client, &nodes, &Change::Remove).await
         }
-        (None, Some(name)) => {
+        (None, Some(mut name)) => {
+            berth_client::node_names::resolve(&client, std::slice::from_mut(&mut name)).await?;
             let node = choose(&name, client.nodes().await?)?;
             context
                 .screen
@@ -106,7 +107,7 @@ async fn change(
     lists: &[String],
     change: &Change<'_>,
 ) -> Outcome {
-    let names = names_in(lists)?;
+    let names = nodes_in(client, lists).await?;
     let mut done: Vec<(String, String)> = Vec::new();
     let mut code = 0;
     for name in names {

@@ -30,9 +30,9 @@ pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl Fn
         }
     }
     set("HOSTNAME", host(launch.node_rank));
-    for name in ["SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR"] {
-        set(name, super::own_name(launch));
-    }
+    // Scripts look for it in the node list.
+    set("SLURMD_NODENAME", host(launch.node_rank));
+    set("SLURM_TOPOLOGY_ADDR", super::own_name(launch));
     for name in [
         "SLURM_PROCID",
         "SLURM_LOCALID",

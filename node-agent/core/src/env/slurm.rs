@@ -71,7 +71,8 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
     );
     all(&["SLURM_CPUS_PER_TASK"], cpus.to_string());
     all(&["SLURM_PROCID"], rank.to_string());
-    all(&["SLURMD_NODENAME"], super::own_name(launch));
+    let host = hosts.get(cast.node_rank as usize).copied();
+    all(&["SLURMD_NODENAME"], host.unwrap_or_default().to_owned());
     of_task(launch, cast, &mut all);
 }
 

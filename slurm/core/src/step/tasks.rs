@@ -127,28 +127,23 @@ pub fn tasks(parts: &[Part], facts: &Facts<'_>) -> Result<Vec<Task>, Refusal> {
                 next[index],
             );
             next[index] += 1;
-            // The daemons of `mpirun` must find themselves in the job's list of nodes.
-            let is_launcher = part.options.has("external-launcher");
-            let host = &if is_launcher {
-                facts.hosts
-            } else {
-                facts.names
-            }[node];
+            let name = &facts.names[node];
             let mut env = vec![
                 ("SLURM_PROCID", rank.to_string()),
                 ("SLURM_LOCALID", local.to_string()),
                 ("SLURM_NODEID", node.to_string()),
                 ("SLURM_GTIDS", ranks[index].clone()),
                 ("SLURM_CPUS_ON_NODE", seat.cpus.to_string()),
-                ("SLURMD_NODENAME", host.clone()),
-                ("SLURM_TOPOLOGY_ADDR", host.clone()),
+                // Scripts and the daemons of `mpirun` look for it in the node list.
+                ("SLURMD_NODENAME", facts.hosts[node].clone()),
+                ("SLURM_TOPOLOGY_ADDR", name.clone()),
             ];
             env.extend((seat.gpus > 0).then(|| ("SLURM_GPUS_ON_NODE", seat.gpus.to_string())));
             env.extend(of_options(&part.options));
             let place = Placeholders {
                 rank,
                 node_rank: count(node),
-                node: host,
+                node: name,
                 ..facts.job
             };
             let stream = |pattern| stream(pattern, place, facts.directory);

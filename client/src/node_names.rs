@@ -1,0 +1,48 @@
+//! Loopback addresses as node names. On a single machine, tasks find addresses in `SLURMD_NODENAME` and their node lists.
+
+use std::net::IpAddr;
+
+use berth_types::{JobSpec, NodeView};
+
+use crate::{Client, Error};
+
+/// True for a loopback address.
+pub fn is_address(name: &str) -> bool {
+    name.parse::<IpAddr>()
+        .is_ok_and(|address| address.is_loopback())
+}
+
+/// Replaces each loopback address by the name of its node. An address that nodes share stands only for the caller's own node.
+pub fn rename(nodes: &[NodeView], names: &mut [String]) {
+    let caller = std::env::var("BERTH_NODE_NAME").unwrap_or_default();
+    let specs = || nodes.iter().map(|node| &node.spec);
+    for name in names {
+        if !is_address(name) || specs().any(|node| node.name == *name) {
+            continue;
+        }
+        let matches = Vec::from_iter(specs().filter(|node| node.address == *name));
+        if let Some(node) = matches
+            .iter()
+            .find(|node| matches.len() == 1 || node.name == caller)
+        {
+            name.clone_from(&node.name);
+        }
+    }
+}
+
+/// As [`rename`], with a call only if there is an address.
+pub async fn resolve(client: &Client, names: &mut [String]) -> Result<(), Error> {
+    if names.iter().any(|name| is_address(name)) {
+        rename(&client.nodes().await?, names);
+    }
+    Ok(())
+}
+
+/// Resolves the nodes that a job requires or excludes.
+pub async fn resolve_in_job(client: &Client, spec: &mut JobSpec) -> Result<(), Error> {
+    for group in &mut spec.groups {
+        resolve(client, &mut group.nodes).await?;
+        resolve(client, &mut group.exclude_nodes).await?;
+    }
+    Ok(())
+}
