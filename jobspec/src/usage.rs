@@ -1,6 +1,7 @@
 //! What a job has used over its attempts, and what a better request would have been.
 
-use berth_types::{JobView, MILLI, Outcome, PastAttempt, Resources, Usage};
+use berth_types::script::SCRIPT_STEP;
+use berth_types::{HostUsage, JobView, MILLI, Outcome, PastAttempt, Resources, Usage};
 
 /// A shorter run is mostly its start.
 const TELLING_MS: u64 = 5_000;
@@ -27,9 +28,32 @@ pub struct Advice {
 pub fn total(job: &JobView) -> Option<Usage> {
     let past = job.past.iter().map(|past| &past.usage);
     let all = past.chain(job.attempt.iter().map(|attempt| &attempt.usage));
-    all.flatten().map(|usage| **usage).reduce(|mut sum, usage| {
-        sum.add(&usage);
-        sum
+    let mut total = all
+        .flatten()
+        .map(|usage| **usage)
+        .reduce(|mut sum, usage| {
+            sum.add(&usage);
+            sum
+        })?;
+    // A step may have ended between two samples, and older agents leave steps out.
+    let steps = job.steps.iter().filter(|step| step.number != SCRIPT_STEP);
+    let steps = steps
+        .filter_map(|step| step.exit?.usage)
+        .fold(HostUsage::default(), HostUsage::merged);
+    total.mem_peak_bytes = total.mem_peak_bytes.max(steps.mem_peak_bytes);
+    if job.attempt.is_none() {
+        total.cpu_ms = total.cpu_ms.max(steps.cpu_ms);
+    }
+    Some(total)
+}
+
+/// True if the tasks of a step on one worker could together have needed more than this, or if a step's end was never reported.
+fn steps_may_exceed(job: &JobView, bytes: f64) -> bool {
+    job.steps.iter().any(|step| {
+        let tasks = step.tasks.div_ceil((step.workers.len() as u32).max(1));
+        step.exit.is_none_or(|exit| {
+            exit.usage.unwrap_or_default().mem_peak_bytes as f64 * f64::from(tasks) > bytes
+        })
     })
 }
 
@@ -92,7 +116,8 @@ fn for_resources(job: &JobView) -> Vec<Advice> {
         }
     }
     let peak = used.mem_peak_bytes as f64;
-    if peak > 0.0 && 2.0 * (peak * HEADROOM).max(GIB) <= asked.mem_bytes as f64 {
+    let enough = (peak * HEADROOM).max(GIB);
+    if peak > 0.0 && 2.0 * enough <= asked.mem_bytes as f64 && !steps_may_exceed(job, enough) {
         say(
             "memory",
             gib(used.mem_peak_bytes),

@@ -6,6 +6,7 @@
 mod environment;
 mod mpi;
 mod program;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,10 +18,8 @@ use berth_proto::v1::change_job_request::Change;
 use berth_proto::v1::{FromTasks, TaskPlan, ToTasks, from_tasks, to_tasks};
 use berth_slurm::Refusal;
 use berth_slurm::environment::Env;
-use berth_types::{HostUsage, JobId, StepExit, StepRecord};
+use berth_types::{JobId, StepExit, StepRecord};
 use bytes::Bytes;
-use nix::sys::resource::{UsageWho, getrusage};
-use nix::sys::time::TimeValLike;
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -78,6 +77,7 @@ pub(super) async fn run(host: &Host) -> Done {
     };
     let mut mpi = Mpi::start(host, &plan);
     let mut programs = program::start_all(host, &plan, &mut mpi, &events);
+    let meter = usage::StepMeter::start(programs.values().map(|task| task.pid).collect());
     let input = pass_input(
         programs
             .values_mut()
@@ -91,7 +91,9 @@ pub(super) async fn run(host: &Host) -> Done {
         match event {
             Event::Exited(rank, mut exit) => {
                 programs.remove(&rank);
-                exit.usage = usage().filter(|_| exits.len() + 1 == plan.tasks.len());
+                exit.usage = meter
+                    .total()
+                    .filter(|_| exits.len() + 1 == plan.tasks.len());
                 tell(rank, from_tasks::Kind::Exit(exit.into()));
                 exits.push(exit);
             }
@@ -160,17 +162,6 @@ fn pass_input(mut readers: Vec<std::fs::File>) -> std::sync::mpsc::Sender<Bytes>
         }
     });
     input
-}
-
-/// Of all tasks that are over.
-fn usage() -> Option<HostUsage> {
-    let used = getrusage(UsageWho::RUSAGE_CHILDREN).ok()?;
-    Some(HostUsage {
-        cpu_ms: (used.user_time() + used.system_time())
-            .num_milliseconds()
-            .unsigned_abs(),
-        mem_peak_bytes: used.max_rss().unsigned_abs() << 10,
-    })
 }
 
 /// `srun` may be gone: its job is being stopped, or it was killed.

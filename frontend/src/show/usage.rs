@@ -160,6 +160,39 @@ mod tests {
     }
 
     #[test]
+    fn memory_advice_covers_steps_or_is_withheld() {
+        use berth_types::{HostUsage, StepExit, StepRecord};
+        let usage = Some(HostUsage {
+            cpu_ms: 0,
+            mem_peak_bytes: 4 * GIB,
+        });
+        for (sampled_gib, tasks, expected) in
+            [(1, 1, Some("5GiB")), (1, 4, None), (16, 4, Some("20GiB"))]
+        {
+            let sampled = Usage {
+                mem_peak_bytes: sampled_gib * GIB,
+                ..Usage::default()
+            };
+            let mut job = finished(Outcome::TimedOut, sampled);
+            job.steps = vec![StepRecord {
+                tasks,
+                workers: vec![0],
+                exit: Some(StepExit {
+                    usage,
+                    ..StepExit::default()
+                }),
+                ..StepRecord::default()
+            }];
+            assert_eq!(
+                advice(&job)
+                    .first()
+                    .map(|advice| advice.value.trim_matches('"')),
+                expected
+            );
+        }
+    }
+
+    #[test]
     fn a_better_request_follows_only_from_what_was_seen_of_a_whole_run() {
         let used = Usage {
             read_ms: 4 * HOUR_MS,

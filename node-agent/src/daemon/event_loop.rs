@@ -142,7 +142,9 @@ impl EventLoop {
         self.agent.publish_leader();
         self.agent.look_at_standbys();
         self.agent.watch_machine();
-        self.agent.sampler.tick(&self.agent.core, &self.out);
+        self.agent
+            .sampler
+            .tick(&self.agent.core, &self.agent.layout, &self.out);
         if started.elapsed() >= READY_AFTER {
             self.agent.tell_ready("looking for a master");
         }

@@ -1,5 +1,6 @@
 //! What the kernel says of a process.
 
+pub(crate) use berth_host::process_tree::{children, state_and_on};
 use rustix::process::Pid;
 
 /// The parent and the start of a process, in ticks since the machine's boot.
@@ -37,28 +38,6 @@ pub(crate) fn is_around_container(pid: Pid) -> bool {
     let is_podman = |pid| read(pid, "comm") == b"podman\n";
     read(pid, "cmdline").starts_with(b"Apptainer runtime parent")
         || is_podman(pid) && children(pid).into_iter().any(is_podman)
-}
-
-/// What a process has started and not waited for yet; nothing where the kernel does not say it.
-pub(crate) fn children(pid: Pid) -> Vec<Pid> {
-    let pid = pid.as_raw_nonzero();
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
-    let lists = threads.into_iter().flatten().flatten();
-    let lists =
-        lists.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
-    let numbers = lists.flat_map(|list| {
-        let numbers = list.split_whitespace().map(str::parse);
-        numbers.filter_map(Result::ok).collect::<Vec<i32>>()
-    });
-    numbers.filter_map(Pid::from_raw).collect()
-}
-
-/// What `/proc/PID/stat` says from the state on. Before it stands the process's name, which may hold anything: brackets,
-/// blanks, and bytes that are no text.
-pub(crate) fn state_and_on(pid: u32) -> Option<String> {
-    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-    let name_ends = stat.iter().rposition(|byte| *byte == b')')?;
-    String::from_utf8(stat.get(name_ends + 1..)?.to_vec()).ok()
 }
 
 /// A process whose name is no text.

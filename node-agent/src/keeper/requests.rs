@@ -200,6 +200,7 @@ impl Keeper {
                     token,
                     by_node: false,
                     asked: false,
+                    step_usage: Default::default(),
                     limits,
                 };
                 let held = Held {
@@ -232,6 +233,7 @@ impl Keeper {
         };
         let (pid, token, memo) = (to_pid(running.pid), running.token, memo.clone());
         let (asked, by_node, limits) = (running.asked, running.by_node, running.limits);
+        let step_usage = running.step_usage.merged(self.usage_beside(key));
         if asked && self.linger(key) {
             return;
         }
@@ -239,7 +241,7 @@ impl Keeper {
         let _ = kill_process_group(pid, Signal::KILL);
         let mut exit = match usage::reap(pid) {
             Ok(Some((status, used))) => ExitRecord {
-                usage: Some(used),
+                usage: Some(used.merged(step_usage)),
                 ..spawn::exit_record(status, wall_ms())
             },
             Ok(None) => return,

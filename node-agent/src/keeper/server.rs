@@ -104,6 +104,8 @@ pub(crate) struct RunningTask {
     pub(crate) asked: bool,
     /// Its bounds.
     pub(crate) limits: Limits,
+    /// What its finished steps have used.
+    pub(crate) step_usage: berth_types::HostUsage,
 }
 
 /// A running keeper.
@@ -135,7 +137,7 @@ pub struct Keeper {
     pub(crate) lingering: Lingering,
     pub(crate) guard: Guard,
     /// Programs beside tasks, until they are reaped.
-    pub(crate) beside: BTreeMap<u32, OwnedFd>,
+    pub(crate) beside: BTreeMap<u32, (TaskKey, OwnedFd)>,
     _lock: File,
 }
 

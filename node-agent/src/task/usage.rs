@@ -1,11 +1,14 @@
 //! What the processes of tasks use of the host: sampled while they run, and as the kernel has counted it when they end.
 
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_agent_core::{AgentCore, Input};
+use berth_host::process_tree::{ProcessTree, children_of_ancestors, sum_fields, throttled};
 use berth_types::{HostUsage, TaskKey};
 use rustix::process::Pid;
 use tokio::task::JoinHandle;
@@ -13,13 +16,11 @@ use tokio::task::JoinHandle;
 use crate::cgroup::place::Mount;
 use crate::cgroup::tree::group_name;
 use crate::daemon::event::{Event, EventSender};
-use crate::gpu::procfs;
+use crate::gpu::procfs::{real_uid, state_and_on};
+use crate::keeper::orphans::marked_task;
+use crate::layout::Layout;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The pause after a sample, in multiples of what it took: without control groups it walks page tables.
-const PAUSE: u32 = 200;
-/// Of the clock that `/proc` counts CPU time in, which is the same on every Linux.
-const TICK_MS: u64 = 10;
 
 /// Takes samples beside the event loop, one at a time.
 #[derive(Debug, Default)]
@@ -39,7 +40,7 @@ impl Sampler {
             .map(|place| place.dir);
     }
 
-    pub(crate) fn tick(&mut self, core: &AgentCore, out: &EventSender) {
+    pub(crate) fn tick(&mut self, core: &AgentCore, layout: &Layout, out: &EventSender) {
         if self
             .newest
             .as_ref()
@@ -51,66 +52,79 @@ impl Sampler {
         if tasks.is_empty() {
             return;
         }
-        let (groups, out) = (self.groups.clone(), out.clone());
+        let (groups, tasks_dir, out) = (self.groups.clone(), layout.tasks(), out.clone());
+        let report = move || {
+            let samples = sample(groups.as_deref(), &tasks, &tasks_dir);
+            out.send(Event::Fact(Input::HostUsage(samples)));
+        };
         self.newest = Some(tokio::spawn(async move {
-            let began = Instant::now();
-            let all = move || {
-                let one = |(key, pid)| Some((key, sample(groups.as_deref(), key, pid)?));
-                out.send(Event::Fact(Input::HostUsage(
-                    tasks.into_iter().filter_map(one).collect(),
-                )));
-            };
-            let _ = crate::blocking::spawn(all).await;
-            tokio::time::sleep((began.elapsed() * PAUSE).clamp(INTERVAL, 15 * INTERVAL)).await;
+            let pause = crate::blocking::spawn(|| throttled(INTERVAL, report)).await;
+            tokio::time::sleep(pause.unwrap_or(INTERVAL)).await;
         }));
     }
 }
 
-fn sample(groups: Option<&Path>, key: TaskKey, pid: u32) -> Option<HostUsage> {
-    let counted = groups.and_then(|groups| of_group(&groups.join(group_name(key))));
-    counted.or_else(|| of_processes(Pid::from_raw(pid.cast_signed())?))
+fn sample(
+    groups: Option<&Path>,
+    tasks: &[(TaskKey, u32)],
+    tasks_dir: &Path,
+) -> Vec<(TaskKey, HostUsage)> {
+    let roots = LazyCell::new(|| root_processes(tasks, tasks_dir));
+    let measure = |&(key, first): &(TaskKey, u32)| {
+        let counted = groups.and_then(|groups| of_group(&groups.join(group_name(key))));
+        let usage = counted.or_else(|| {
+            let mut roots = roots.get(&key).cloned().unwrap_or_default();
+            roots.push(Pid::from_raw(first.cast_signed())?);
+            let tree = ProcessTree::of(roots);
+            Some(HostUsage {
+                cpu_ms: tree.cpu_ms(),
+                mem_peak_bytes: tree.memory_bytes(),
+            })
+        });
+        Some((key, usage?))
+    };
+    tasks.iter().filter_map(measure).collect()
 }
 
-/// The sum of the numbers behind these names, in a file with one in each line.
-fn sum(path: &Path, names: &[&str]) -> Option<u64> {
-    let text = std::fs::read_to_string(path).ok()?;
-    let number = |line: &str| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|name| names.contains(name))?;
-        words.next()?.parse::<u64>().ok()
+/// Finds the steps and daemons of tasks, which do not descend from their first processes: by process group, or else by environment.
+fn root_processes(tasks: &[(TaskKey, u32)], tasks_dir: &Path) -> BTreeMap<TaskKey, Vec<Pid>> {
+    let by_group = BTreeMap::from_iter(tasks.iter().map(|&(key, first)| (first, key)));
+    let task_of = |pid: Pid| {
+        let number = pid.as_raw_nonzero().get().cast_unsigned();
+        let group: u32 = state_and_on(number)?
+            .split_whitespace()
+            .nth(2)?
+            .parse()
+            .ok()?;
+        by_group.get(&group).copied().or_else(|| {
+            let marked = marked_task(pid, tasks_dir)?;
+            let (_, first) = tasks.iter().find(|(key, _)| *key == marked)?;
+            // Any user can copy the mark.
+            (real_uid(number) == real_uid(*first)).then_some(marked)
+        })
     };
-    text.lines().filter_map(number).reduce(u64::saturating_add)
+    // All tasks are children of the keeper, so any that is alive has the same ancestors.
+    let firsts = by_group
+        .keys()
+        .filter_map(|first| Pid::from_raw(first.cast_signed()));
+    let candidates = firsts
+        .map(children_of_ancestors)
+        .find(|pids| !pids.is_empty());
+    let mut roots = BTreeMap::<_, Vec<_>>::new();
+    for pid in candidates.unwrap_or_default() {
+        if let Some(key) = task_of(pid) {
+            roots.entry(key).or_default().push(pid);
+        }
+    }
+    roots
 }
 
 /// Not `memory.peak`: cached files fill that up to any limit.
 fn of_group(dir: &Path) -> Option<HostUsage> {
     Some(HostUsage {
-        cpu_ms: sum(&dir.join("cpu.stat"), &["usage_usec"])? / 1_000,
-        mem_peak_bytes: sum(&dir.join("memory.stat"), &["anon", "shmem"])?,
+        cpu_ms: sum_fields(&dir.join("cpu.stat"), &["usage_usec"])? / 1_000,
+        mem_peak_bytes: sum_fields(&dir.join("memory.stat"), &["anon", "shmem"])?,
     })
-}
-
-/// Pages that processes have in common, as the workers of a data loader do, count once.
-fn of_processes(first: Pid) -> Option<HostUsage> {
-    let (mut all, mut open) = (None::<HostUsage>, vec![first]);
-    while let Some(pid) = open.pop() {
-        let number = pid.as_raw_nonzero().get().cast_unsigned();
-        let Some(stat) = procfs::state_and_on(number) else {
-            continue;
-        };
-        // Its own time, and that of the children that it has waited for.
-        let ticks = stat
-            .split_whitespace()
-            .skip(11)
-            .take(4)
-            .filter_map(|ticks| ticks.parse::<u64>().ok());
-        let rollup = PathBuf::from(format!("/proc/{number}/smaps_rollup"));
-        let all = all.get_or_insert_default();
-        all.cpu_ms += ticks.sum::<u64>() * TICK_MS;
-        all.mem_peak_bytes += sum(&rollup, &["Pss_Anon:", "Pss_Shmem:"]).unwrap_or(0) << 10;
-        open.extend(procfs::children(pid));
-    }
-    all
 }
 
 /// How a child has ended and what it has used, if it has ended.

@@ -9,6 +9,7 @@ pub mod limits;
 mod output;
 mod peer;
 mod pid;
+pub mod process_tree;
 pub mod service;
 pub mod subprocess;
 pub mod terminal;

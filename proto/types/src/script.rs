@@ -176,10 +176,7 @@ impl StepExit {
                 .usage
                 .into_iter()
                 .chain(own.usage)
-                .reduce(|one, other| HostUsage {
-                    cpu_ms: one.cpu_ms.saturating_add(other.cpu_ms),
-                    mem_peak_bytes: one.mem_peak_bytes.max(other.mem_peak_bytes),
-                }),
+                .reduce(HostUsage::merged),
         })
     }
 

@@ -111,6 +111,14 @@ impl Usage {
 }
 
 impl HostUsage {
+    /// Adds the usage of other processes, whose peak may have come at another time.
+    pub fn merged(self, other: HostUsage) -> Self {
+        Self {
+            cpu_ms: self.cpu_ms.saturating_add(other.cpu_ms),
+            ..self.at_least(other)
+        }
+    }
+
     /// Each measure can only miss something, so the larger one counts.
     pub fn at_least(self, other: HostUsage) -> Self {
         Self {

@@ -25,7 +25,7 @@ use super::mpi::Mpi;
 use super::{Event, environment, tell};
 use crate::step::streams::create;
 
-const TASK_PID: &str = "SLURM_TASK_PID";
+pub(super) const TASK_PID: &str = "SLURM_TASK_PID";
 const CONTEXT: &str = "SLURM_SCRIPT_CONTEXT";
 /// How long output may pause after a task's end, and how many pieces of it may follow: others may have its files open for ever.
 const LATE: (Timespec, u32) = (
@@ -37,7 +37,7 @@ const LATE: (Timespec, u32) = (
 );
 
 pub(super) struct Program {
-    pid: Pid,
+    pub(super) pid: Pid,
     /// It has been waited for, so its number may be another's.
     is_over: Arc<AtomicBool>,
     terminal: Option<OwnedFd>,

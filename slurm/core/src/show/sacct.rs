@@ -325,6 +325,8 @@ impl Entry<'_> {
             let of_steps = self
                 .row
                 .steps()
+                // The script's usage includes the steps on its node.
+                .filter(|step| step.number != SCRIPT_STEP)
                 .filter_map(|step| step.exit?.usage)
                 .map(|usage| usage.cpu_ms)
                 .sum();

@@ -329,3 +329,18 @@ fn a_metrics_token_goes_into_the_named_tls_dir() {
     assert!(berth.output().unwrap().status.success());
     assert!(dir.path().join("metrics-tokens").is_file());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peak_memory_covers_steps_their_children_and_daemons() {
+    let cluster = small().await;
+    let script = r#"berth slurm install bin; PATH=$PWD/bin:$PATH
+        printf 'import os, time\nheld = b"x" * (50 << 20)\nwhile not os.path.exists("seen"): time.sleep(0.1)' > hold.py
+        echo '(setsid python3 hold.py &); python3 hold.py & python3 hold.py; wait' > three
+        peak() { berth job $1 -o json | python3 -c 'import json, sys; print(((json.load(sys.stdin)["usage"] or {}).get("memory_peak_bytes") or 0) >> 20)'; }
+        sbatch -Q --wrap 'srun sh three'
+        job a.toml 'allocation = true' 'command = "berth run sh three"'; berth submit a.toml
+        for id in 1 2; do until [ $(peak $id) -ge 150 ]; do sleep 1; done; done
+        touch seen; berth wait 1 2
+        echo "holders: $(($(peak 1) / 50)) $(($(peak 2) / 50)) $(($(sacct -nP -j 1.0 -o MaxRSS | tail -1 | tr -d K) / 51200))""#;
+    prints(&cluster, script, &["holders: 3 3 3"]).await;
+}

@@ -1,0 +1,123 @@
+//! The CPU time and memory of process trees, from `/proc`, for tasks and steps without a cgroup of their own.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::process::Pid;
+use rustix::time::{ClockId, clock_gettime};
+
+/// `/proc` counts CPU time in these ticks on every Linux.
+const TICK_MS: u64 = 10;
+/// Sampling walks page tables, and may take one part in this many of a CPU.
+const PAUSE_FACTOR: u32 = 200;
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Takes a sample, and returns the pause before the next. That depends on CPU time, so a busy host gets no fewer samples.
+pub fn throttled(min_pause: Duration, sample: impl FnOnce()) -> Duration {
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let before = cpu_time();
+    sample();
+    (cpu_time().saturating_sub(before) * PAUSE_FACTOR)
+        .min(MAX_PAUSE)
+        .max(min_pause)
+}
+
+fn number(pid: Pid) -> u32 {
+    pid.as_raw_nonzero().get().cast_unsigned()
+}
+
+fn parent(pid: Pid) -> Option<Pid> {
+    Pid::from_raw(
+        state_and_on(number(pid))?
+            .split_whitespace()
+            .nth(1)?
+            .parse()
+            .ok()?,
+    )
+}
+
+/// The children of all ancestors of a process. Its orphaned descendants are among them, since only an ancestor can adopt them.
+pub fn children_of_ancestors(pid: Pid) -> Vec<Pid> {
+    std::iter::successors(parent(pid), |pid| parent(*pid))
+        .flat_map(children)
+        .collect()
+}
+
+/// Some processes with all their descendants.
+#[derive(Debug)]
+pub struct ProcessTree(BTreeSet<u32>);
+
+impl ProcessTree {
+    /// Finds the descendants of `roots`, which may overlap.
+    pub fn of(mut roots: Vec<Pid>) -> Self {
+        let mut found = BTreeSet::new();
+        while let Some(pid) = roots.pop() {
+            if found.insert(number(pid)) {
+                roots.extend(children(pid));
+            }
+        }
+        Self(found)
+    }
+
+    /// User and system time, including that of children that were waited for.
+    pub fn cpu_ms(&self) -> u64 {
+        let ticks = |stat: String| {
+            stat.split_whitespace()
+                .skip(11)
+                .take(4)
+                .flat_map(str::parse::<u64>)
+                .sum::<u64>()
+        };
+        self.0
+            .iter()
+            .filter_map(|pid| state_and_on(*pid))
+            .map(ticks)
+            .sum::<u64>()
+            * TICK_MS
+    }
+
+    /// Anonymous and shared memory. Pages that processes share, as the workers of a data loader do, count once.
+    pub fn memory_bytes(&self) -> u64 {
+        let kib = |pid: &u32| {
+            let dir = Path::new("/proc").join(pid.to_string());
+            // Old kernels and processes that are not dumpable give only their RSS.
+            sum_fields(&dir.join("smaps_rollup"), &["Pss_Anon:", "Pss_Shmem:"])
+                .or_else(|| sum_fields(&dir.join("status"), &["RssAnon:", "RssShmem:"]))
+        };
+        self.0.iter().filter_map(kib).sum::<u64>() << 10
+    }
+}
+
+/// What a process has started and not waited for yet; nothing where the kernel does not say it.
+pub fn children(pid: Pid) -> Vec<Pid> {
+    let pid = pid.as_raw_nonzero();
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    let lists = threads.into_iter().flatten().flatten();
+    let lists =
+        lists.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+    let numbers = lists.flat_map(|list| {
+        let numbers = list.split_whitespace().map(str::parse);
+        numbers.filter_map(Result::ok).collect::<Vec<i32>>()
+    });
+    numbers.filter_map(Pid::from_raw).collect()
+}
+
+/// What `/proc/PID/stat` says from the state on. Before it stands the process's name, which may hold anything: brackets,
+/// blanks, and bytes that are no text.
+pub fn state_and_on(pid: u32) -> Option<String> {
+    let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
+    let name_ends = stat.iter().rposition(|byte| *byte == b')')?;
+    String::from_utf8(stat.get(name_ends + 1..)?.to_vec()).ok()
+}
+
+/// The sum of the numbers behind these names, in a file with one in each line.
+pub fn sum_fields(path: &Path, names: &[&str]) -> Option<u64> {
+    let text = std::fs::read_to_string(path).ok()?;
+    let number = |line: &str| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|name| names.contains(name))?;
+        words.next()?.parse::<u64>().ok()
+    };
+    text.lines().filter_map(number).reduce(u64::saturating_add)
+}

@@ -1,0 +1,71 @@
+//! What a step's tasks use on this node. The kernel's peak is that of one process, so the memory of whole tasks is sampled.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use berth_host::process_tree::{ProcessTree, children_of_ancestors, throttled};
+use berth_types::HostUsage;
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
+use rustix::io::Errno;
+use rustix::process::{Pid, getpid, test_kill_process};
+
+use super::program::TASK_PID;
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) struct StepMeter {
+    peak_bytes: Arc<AtomicU64>,
+}
+
+impl StepMeter {
+    /// Samples the tasks with these first processes until they have ended.
+    pub(super) fn start(mut tasks: Vec<Pid>) -> Self {
+        let peak_bytes = Arc::<AtomicU64>::default();
+        let peak = Arc::clone(&peak_bytes);
+        std::thread::spawn(move || {
+            let mut pause = INTERVAL;
+            while !tasks.is_empty() {
+                std::thread::sleep(pause);
+                pause = throttled(INTERVAL, || {
+                    tasks.retain(|task| test_kill_process(*task) != Err(Errno::SRCH));
+                    peak.fetch_max(largest_task_bytes(&tasks), Ordering::Relaxed);
+                });
+            }
+        });
+        Self { peak_bytes }
+    }
+
+    /// The CPU time of the finished tasks, and the peak memory of the largest, as in Slurm's `MaxRSS`.
+    pub(super) fn total(&self) -> Option<HostUsage> {
+        let used = getrusage(UsageWho::RUSAGE_CHILDREN).ok()?;
+        let sampled = self.peak_bytes.load(Ordering::Relaxed);
+        Some(HostUsage {
+            cpu_ms: (used.user_time() + used.system_time())
+                .num_milliseconds()
+                .unsigned_abs(),
+            mem_peak_bytes: sampled.max(used.max_rss().unsigned_abs() << 10),
+        })
+    }
+}
+
+fn largest_task_bytes(tasks: &[Pid]) -> u64 {
+    let candidates = children_of_ancestors(getpid()).into_iter();
+    let daemons = Vec::from_iter(candidates.filter_map(|pid| Some((task_of(pid)?, pid))));
+    let bytes = |task: &Pid| {
+        let daemons = daemons
+            .iter()
+            .filter(|(owner, _)| *owner == task.as_raw_nonzero().get());
+        ProcessTree::of(daemons.map(|(_, pid)| *pid).chain([*task]).collect()).memory_bytes()
+    };
+    tasks.iter().map(bytes).max().unwrap_or(0)
+}
+
+/// The pid of the task from which a process has inherited its environment.
+fn task_of(pid: Pid) -> Option<i32> {
+    let environ = std::fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).ok()?;
+    String::from_utf8_lossy(&environ)
+        .split('\0')
+        .find_map(|pair| pair.strip_prefix(TASK_PID)?.strip_prefix('=')?.parse().ok())
+}
