@@ -11,6 +11,7 @@ mod foreign;
 mod habits;
 pub mod keys;
 mod layout;
+pub mod missing_env;
 mod notify;
 mod order;
 mod paths;

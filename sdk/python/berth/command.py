@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import sysconfig
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -54,6 +55,10 @@ class Command:
                 process.kill()
             if code != 0 and not (any_code and has_printed):
                 raise _failure(arguments, errors, code)
+            if arguments[0] == "submit":
+                # Not `warnings.warn`, which may raise although the job was accepted.
+                errors.seek(0)
+                sys.stderr.writelines(f"berth: {line.decode(errors='replace')}" for line in errors if line.startswith(b"warning: "))
 
     def ends(self, jobs: Sequence[str], timeout: float | None) -> None:
         """Waits for jobs, however they end."""

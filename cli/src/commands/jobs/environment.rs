@@ -1,9 +1,12 @@
-//! The virtual environment that is active where a job is submitted.
+//! The submitter's environment: the active virtual environment is passed on, and variables that the job will miss get a warning.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use berth_job::jobfile::missing_env::MissingEnv;
 use berth_types::JobSpec;
+
+use crate::console::{note, printable};
 
 type Env = BTreeMap<String, String>;
 
@@ -19,6 +22,22 @@ pub(super) fn own() -> Env {
     let all = std::env::vars_os();
     all.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect()
+}
+
+/// Warns on standard error, whatever the output format: scripts that submit sweeps need it most.
+pub(super) fn warn_of_missing<'a>(specs: impl IntoIterator<Item = &'a JobSpec>) {
+    let (submitter, mut missing) = (own(), MissingEnv::default());
+    for spec in specs {
+        let upload = super::upload::of(spec).map_or("", |upload| &upload.directory);
+        let directory = Path::new(upload).join(&spec.work_dir);
+        missing.add(spec, &submitter, &mut |name| {
+            let path = Some(directory.join(name)).filter(|path| path.is_file())?;
+            berth_host::read_small_text(&path).ok()
+        });
+    }
+    for warning in missing.warnings() {
+        note(&printable(&warning));
+    }
 }
 
 /// Gives the job the environment that is active `here`, unless it has an image or names one.

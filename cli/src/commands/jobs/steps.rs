@@ -92,6 +92,13 @@ async fn in_job(context: &Context, id: &str, args: Run) -> Outcome {
     };
     // Of another job only what it has itself.
     let is_inside = std::env::var("BERTH_JOB_ID").ok() == Some(job.id.to_string());
+    if !is_inside {
+        let mut spec = JobSpec::clone(&job.spec);
+        spec.groups
+            .iter_mut()
+            .for_each(|group| group.command.clone_from(&args.command));
+        super::environment::warn_of_missing([&spec]);
+    }
     let env = std::env::vars().filter(|(name, _)| {
         let is_placed = PLACED.iter().any(|start| name.starts_with(start));
         is_inside && !is_placed && name != "RANK"

@@ -44,6 +44,7 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     }
     if args.dry_run {
         upload::show(workflow.jobs.iter().map(|job| &*job.spec))?;
+        environment::warn_of_missing(workflow.jobs.iter().map(|job| &*job.spec));
         return show_specs(context, &workflow);
     }
     if let Some(key) = args.key.filter(|k| k.get_version_num() != 7) {
@@ -59,6 +60,7 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     upload::send(&client, specs(&mut workflow), args.yes).await?;
     let accepted = client.submit_workflow(args.key, &workflow).await;
     let mut accepted = accepted.inspect_err(|error| tell_fate(&workflow, error))?;
+    environment::warn_of_missing(workflow.jobs.iter().map(|job| &*job.spec));
     // Without `--key`, the earlier try was this command's own.
     accepted.duplicate &= args.key.is_some();
     match accepted.jobs.as_slice() {
@@ -231,6 +233,7 @@ pub(crate) async fn of_command(
     tell_where_called(&mut spec, &directory);
     resolve_in_job(client, &mut spec).await?;
     upload::send(client, [&mut spec], args.yes).await?;
+    environment::warn_of_missing([&spec]);
     Ok((spec, after))
 }
 

@@ -4,8 +4,8 @@ use berth_job::json::job_value;
 use berth_types::{JobSpec, Workflow};
 use serde_json::{Value, json};
 
-use super::advice;
 use super::read::read_all_file;
+use super::{advice, environment};
 use crate::args::Validate;
 use crate::context::Context;
 use crate::failure::Outcome;
@@ -15,6 +15,12 @@ pub(crate) fn validate(context: &Context, args: &Validate) -> Outcome {
     let workflow = read_all_file(&args.file, &args.set, None)?;
     if context.screen.for_people() {
         advice::on_values(&workflow);
+        let mut specs = Vec::from_iter(workflow.jobs.iter().map(|job| JobSpec::clone(&job.spec)));
+        let submitter = environment::own();
+        specs
+            .iter_mut()
+            .for_each(|spec| environment::pass_on(spec, &submitter));
+        environment::warn_of_missing(&specs);
     }
     let jobs = workflow.jobs;
     let file = args.file.display().to_string();

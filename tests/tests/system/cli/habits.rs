@@ -344,3 +344,18 @@ async fn peak_memory_covers_steps_their_children_and_daemons() {
         echo "holders: $(($(peak 1) / 50)) $(($(peak 2) / 50)) $(($(sacct -nP -j 1.0 -o MaxRSS | tail -1 | tr -d K) / 51200))""#;
     prints(&cluster, script, &["holders: 3 3 3"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_submission_warns_of_variables_that_stay_behind() {
+    let cluster = small().await;
+    let script = r#"export FOLD=3; echo 'echo "fold <$FOLD>"' > go.sh; job a.toml 'command = "sh go.sh"'
+        berth validate a.toml; berth submit a.toml --dry-run; berth submit a.toml --parsable --set array=0-1; berth run sh go.sh
+        python3 -Bc 'import berth; berth.Client().submit("a.toml")'
+        berth run --set 'env_from_submitter=["FOLD"]' sh go.sh"#;
+    let script = format!(
+        "export PYTHONPATH='{}/../sdk/python'\n{script}",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    let text = prints(&cluster, &script, &["fold <>", "fold <3>"]).await;
+    assert_eq!(text.matches("\"FOLD\"").count(), 5, "{text}");
+}
