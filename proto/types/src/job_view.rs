@@ -55,6 +55,18 @@ pub struct JobFilter {
     pub briefs: bool,
 }
 
+impl JobFilter {
+    /// All jobs, elements and replicas that have nodes and are not being stopped.
+    pub fn placed() -> Self {
+        Self {
+            states: vec![JobState::Starting, JobState::Running, JobState::Fencing],
+            elements: true,
+            limit: MAX_PAGE,
+            ..Self::default()
+        }
+    }
+}
+
 /// The usual table columns of a pending job with one group and one queue, outside any array or service. All users may see them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobBrief {

@@ -8,11 +8,12 @@ use berth_client::lookup::{elements, find, id_of};
 use berth_client::rerun::{Rerun, submit_again};
 use berth_client::{Client, Error};
 use berth_frontend::values::nodes_in;
-use berth_job::summary::label;
+use berth_job::summary::{label, run_time_ms};
 use berth_proto::v1::change_job_request::{Change, Elements};
 use berth_tls::now_ms;
 use berth_types::{
-    Amendment, Conditions, Dependency, ErrorKind, JobId, JobUpdate, JobView, NewTimeLimit, Revision,
+    Amendment, Conditions, Dependency, ErrorKind, JobFilter, JobId, JobUpdate, JobView,
+    NewTimeLimit, Revision,
 };
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
@@ -235,21 +236,42 @@ async fn total_limit(
         let what = format!("job {} has no time limit to add to", label(&job));
         Failure::usage(what, "give the total limit, without +")
     })?;
-    let run_ms = job
-        .attempt
-        .as_ref()
-        .map_or(0, |attempt| now_ms().saturating_sub(attempt.started_ms));
-    let what = format!(
-        "job {} has already run longer than that, and would end at once",
-        label(&job)
-    );
-    if (1..=run_ms).contains(&limit_ms) && !yes && !agrees(&format!("{what}. Continue?"))? {
+    // An element that is no job yet has borrowed its array's view, and has not run.
+    let may_end = !yes && limit_ms > 0 && element.is_none_or(|element| element == job.id);
+    if may_end
+        && let Some(what) = overrun(client, &job, limit_ms).await?
+        && !agrees(&format!("{what}. Continue?"))?
+    {
         return Err(Failure::usage(
             what,
             "+ before the time adds it to the limit; --yes ends the job",
         ));
     }
     Ok(limit_ms)
+}
+
+/// Says what a time limit would end at once. It applies to each element of an array, and to a service as a whole.
+async fn overrun(client: &Client, job: &JobView, limit_ms: u64) -> Result<Option<String>, Failure> {
+    let is_over = |job: &JobView| !job.state.is_final() && run_time_ms(job, now_ms()) >= limit_ms;
+    let mut labels = Vec::new();
+    if job.array.is_some() {
+        let filter = JobFilter {
+            array: Some(job.id),
+            ..JobFilter::placed()
+        };
+        let elements = client.list_all(&filter, true).await?.jobs;
+        labels.extend(elements.iter().filter(|job| is_over(job)).map(label));
+    } else if is_over(job) {
+        labels.push(label(job));
+    }
+    let subject = match labels.as_slice() {
+        [] => return Ok(None),
+        [label] => format!("job {label} has"),
+        all => format!("{} elements of array {} have", all.len(), job.id),
+    };
+    Ok(Some(format!(
+        "{subject} already run longer than that, and would end at once"
+    )))
 }
 
 /// The id of an element whose turn has not come, so that no list may have it, and its array.

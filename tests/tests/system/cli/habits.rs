@@ -359,3 +359,27 @@ async fn every_submission_warns_of_variables_that_stay_behind() {
     let text = prints(&cluster, &script, &["fold <>", "fold <3>"]).await;
     assert_eq!(text.matches("\"FOLD\"").count(), 5, "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_time_limit_that_would_end_elements_or_a_service_needs_consent() {
+    let cluster = small().await;
+    let script = r#"job a.toml 'command = "sleep 600"' 'array = "0-5%2"' 'time_limit = "1h"'; berth submit a.toml
+        till 'is 1_0 running && is 1_1 running'
+        berth time-limit 1 1ms || berth update 1 --time 1ms || berth time-limit 1_1 1ms || berth time-limit 1 30m
+        is 1_0 running; berth time-limit 1 1ms --yes; till 'is 1_0 timed_out'
+        job s.toml 'command = "python3 -m http.server -b 127.0.0.1 $BERTH_PORT"' 'service.replicas = 1'; berth submit s.toml --wait
+        berth time-limit 8 1ms || berth cancel 8"#;
+    let elements = "2 elements of array 1 have already";
+    prints(
+        &cluster,
+        script,
+        &[
+            elements,
+            elements,
+            "job 1_1 has already",
+            "30m",
+            "job 8 has already",
+        ],
+    )
+    .await;
+}
