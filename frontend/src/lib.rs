@@ -13,6 +13,7 @@ pub mod failure;
 pub mod pmi;
 pub mod pmix;
 pub mod process;
+pub mod reservation;
 pub mod show;
 pub mod step;
 pub mod submitter;

@@ -40,7 +40,7 @@ pub(crate) struct ReservationSet {
     /// Reserve all nodes
     #[arg(long, conflicts_with = "nodes")]
     pub(crate) all_nodes: bool,
-    /// Reserve this many nodes, the least busy of --nodes or of all
+    /// Reserve this many of --nodes or of all nodes, preferring those that will be free
     #[arg(long, conflicts_with = "all_nodes")]
     pub(crate) count: Option<usize>,
     /// Repeat it at this interval, such as 7d

@@ -1,9 +1,11 @@
 //! Times for which nodes are set aside. Users call them reservations; in the code that word is a place kept during evictions.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::job::{MAX_ITEMS, name_faults};
-use crate::{Fault, JobSpec, NodeState, NodeView};
+use crate::{Fault, JobSpec, JobView, NodeState, NodeView};
 
 /// No job starts on its nodes that could still run when it begins, unless the job names it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +84,21 @@ impl Window {
         })
     }
 
-    /// Keeps so many of its nodes: the least busy of those in service that no other reservation may need at the same time.
+    /// When a running job reaches its time limit (`u64::MAX` without one), if that is after the start of this reservation.
+    /// Replicas leave in time, and jobs that name the reservation belong there.
+    pub fn overlap_until_ms(&self, job: &JobView) -> Option<u64> {
+        let started_ms = job.attempt.as_ref()?.started_ms;
+        let end_ms = match job.spec.time_limit_ms {
+            0 => u64::MAX,
+            limit_ms => started_ms.saturating_add(limit_ms),
+        };
+        let named = job.spec.booked(|booking| &booking.reservation);
+        let belongs = !named.is_empty() && named == self.name;
+        (end_ms > self.from_ms && !belongs && job.replica_of.is_none()).then_some(end_ms)
+    }
+
+    /// Keeps so many of its nodes, among those in service that no other reservation may need at the same time. Nodes that the running
+    /// `jobs` will have left at its start come first, then those that are free soonest.
     ///
     /// # Errors
     /// If there are too few.
@@ -90,6 +106,7 @@ impl Window {
         &mut self,
         count: usize,
         nodes: &[NodeView],
+        jobs: &[JobView],
         others: &[Self],
     ) -> Result<(), Fault> {
         let lasts_into =
@@ -114,7 +131,14 @@ impl Window {
                 hint,
             ));
         }
-        free.sort_by_key(|node| (node.tasks, &node.spec.name));
+        let ends = BTreeMap::from_iter(
+            jobs.iter()
+                .filter_map(|job| Some((job.id, self.overlap_until_ms(job)?))),
+        );
+        free.sort_by_cached_key(|node| {
+            let busy_until_ms = node.jobs.iter().filter_map(|job| ends.get(job)).max();
+            (busy_until_ms, node.tasks, &node.spec.name)
+        });
         self.nodes = free[..count]
             .iter()
             .map(|node| node.spec.name.clone())

@@ -1,6 +1,7 @@
 //! What `scontrol` changes: jobs, nodes, partitions and reservations.
 
 use berth_client::{Client, Error};
+use berth_frontend::reservation::{overlap_warnings, placed_jobs};
 use berth_proto::v1::change_job_request::Change;
 use berth_slurm::dependency::Dependencies;
 use berth_slurm::options::Options;
@@ -292,8 +293,9 @@ async fn reserve(
             .into());
         }
     };
+    let jobs = placed_jobs(client).await?;
     if let Some(count) = settings.reservation(&mut window, &host.site(&Options::default(), &[]))? {
-        let kept = window.keep_nodes(count, &client.nodes().await?, &all);
+        let kept = window.keep_nodes(count, &client.nodes().await?, &jobs, &all);
         kept.map_err(|fault| Refusal::new(fault.to_string()))?;
     }
     if window.name.is_empty() {
@@ -309,6 +311,7 @@ async fn reserve(
             .unwrap_or_default();
     }
     client.set_reservation(&window).await?;
+    host.warn(&overlap_warnings(&window, &jobs));
     print(&if is_new {
         format!("Reservation created: {}\n", window.name)
     } else {

@@ -1,11 +1,13 @@
 //! Queues: list them, set and drop their rules.
 
+use berth_frontend::reservation::{overlap_warnings, placed_jobs};
 use berth_job::site::Entry;
 use berth_types::{SiteConfig, Window};
 use serde_json::json;
 
 use super::site;
 use crate::args::{QueueAction, QueueSet, ReservationAction};
+use crate::console::{note, printable};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::show::queue;
@@ -93,14 +95,22 @@ pub(crate) async fn reserve(context: &Context, action: ReservationAction) -> Out
                 maintenance: set.maintenance,
                 repeat_ms,
             };
+            let jobs = placed_jobs(&client).await?;
             if let Some(count) = set.count {
-                let kept =
-                    window.keep_nodes(count, &client.nodes().await?, &client.reservations().await?);
+                let kept = window.keep_nodes(
+                    count,
+                    &client.nodes().await?,
+                    &jobs,
+                    &client.reservations().await?,
+                );
                 kept.map_err(|fault| {
                     Failure::usage(format!("--count: {}", fault.what), fault.hint)
                 })?;
             }
             let text = client.set_reservation(&window).await?;
+            for warning in overlap_warnings(&window, &jobs) {
+                note(&format!("warning: {}", printable(&warning)));
+            }
             site::about_accounts(&client, "this reservation", &window.accounts).await;
             (text, window.name)
         }

@@ -383,3 +383,25 @@ async fn a_time_limit_that_would_end_elements_or_a_service_needs_consent() {
     )
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reservations_take_nodes_that_will_be_free_or_name_the_jobs_there() {
+    let cluster = small().await;
+    let script = r#"berth slurm install bin; PATH=$PWD/bin:$PATH
+        job a.toml 'command = "sleep 600"'; berth submit a.toml --set nodes=n1 --set array=7-7
+        for _ in 1 2; do berth submit a.toml --set nodes=n2 --set time_limit=30m; done
+        till 'is 1_7 running && is 3 running && is 4 running'
+        berth reservation set a --start $(date -ud +2hours +%FT%T) --duration 1h --count 1 --users bob; scontrol show reservation a
+        scontrol create ReservationName=b StartTime=now+5hours Duration=60 NodeCnt=1 Users=bob; scontrol show reservation b
+        scontrol update ReservationName=b Nodes=n1
+        berth reservation set c --start now --duration 1h --count 1 --users bob"#;
+    let parts = [
+        "Nodes=n2",
+        "Nodes=n2",
+        "job 1_7",
+        "on n1: it has no time limit",
+        "on n2: it may run until",
+    ];
+    let text = prints(&cluster, script, &parts).await;
+    assert_eq!(text.matches("overlaps").count(), 3, "{text}");
+}
