@@ -1,13 +1,14 @@
 //! Reasons that the planner cannot give, because it is not asked.
 
 use berth_api::WhyView;
+use berth_state::teams::{Allocated, Excess, TeamRoom};
 use berth_state::{Job, query};
 use berth_types::ExpectedStart;
 
 use super::Snapshot;
 
 impl Snapshot {
-    /// Policies estimate starts as if the GPUs of orphans were free, and a job's reservation open.
+    /// Policies estimate starts as if the GPUs of orphans were free, a job's reservation open, and its team allowed to run it.
     pub(super) fn if_credible(
         &self,
         job: &Job,
@@ -20,7 +21,18 @@ impl Snapshot {
                 .windows
                 .get(name)
                 .is_some_and(|window| window.is_open(self.now_ms));
-        expected.filter(|_| is_open && self.state.restored.orphans.is_empty())
+        expected
+            .filter(|_| is_open && self.state.restored.orphans.is_empty() && !self.is_barred(job))
+    }
+
+    /// True if free resources would not let a job start: it needs a new budget period, or an admin.
+    fn is_barred(&self, job: &Job) -> bool {
+        let wanted = Allocated::least(&self.state, &job.spec);
+        match TeamRoom::new(&self.state, self.now_ms).excess_of(&job.spec, &wanted) {
+            Some(Excess::Budget { .. } | Excess::Job { .. }) => true,
+            Some(Excess::Shared { wanted, limit, .. }) if wanted > limit => true,
+            _ => self.state.suspension(&job.spec).is_some(),
+        }
     }
 
     /// For an orphan, and for a waiting job while nothing is planned.
