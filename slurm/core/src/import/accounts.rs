@@ -196,14 +196,21 @@ impl Importer<'_> {
         if limits.time_limit_ms > 0 {
             association.limits.time_limit_ms = limits.time_limit_ms;
         }
-        if let Some(pair) = subject.pairs.take("QOS|QosLevel") {
+        let list = subject.pairs.take("QOS|QosLevel");
+        let edits = subject
+            .pairs
+            .0
+            .extract_if(.., |pair| pair.is(super::files::QOS_EDITS));
+        for pair in list.into_iter().chain(edits) {
             let words = pair.words();
-            if words.is_empty() || words.iter().any(|word| !word.starts_with(['+', '-'])) {
+            let is_whole =
+                words.is_empty() || words.iter().any(|word| !word.starts_with(['+', '-']));
+            if is_whole && !pair.key.ends_with(['+', '-']) {
                 association.qos.clear();
             }
             for name in words.iter().map(|word| word.trim_start_matches('+')) {
-                if let Some(name) = name.strip_prefix('-') {
-                    association.qos.remove(name);
+                if name.starts_with('-') || pair.key.ends_with('-') {
+                    association.qos.remove(name.trim_start_matches('-'));
                 } else {
                     self.require_qos(name, &pair);
                     association.qos.insert(name.to_owned());

@@ -18,6 +18,8 @@ const OTHER_FILES: &str = "acct_gather.conf burst_buffer.conf cli_filter.lua hel
 const QOS_COLUMNS: &str = "Preempt PreemptMode Flags UsageThres UsageFactor GrpTRES GrpTRESMins GrpTRESRunMins GrpJobs GrpSubmit GrpWall MaxTRES MaxTRESPerNode
     MaxTRESMins MaxWall MaxTRESPU MaxJobsPU MaxSubmitPU MaxTRESPA MaxJobsPA MaxSubmitPA MinTRES";
 
+/// The keys of `QOS+=a,b` and `QOS-=a,b`, which `sacctmgr load` takes and ColdFront writes.
+pub(super) const QOS_EDITS: &str = "QOS+|QOS-|QosLevel+|QosLevel-";
 pub(super) const NODES: Syntax<Vec<String>> = (values::nodes, "nodes, such as n[1-4]");
 pub(super) const NUMBER: Syntax<u32> = (crate::partition::number, "a number");
 pub(super) const TIME: Syntax<u64> = (crate::partition::time, "a time, such as 90 or 1-12:00:00");
@@ -271,9 +273,9 @@ impl Parser<'_, '_> {
             let (name, mut rest) = first_value(kind, rest.trim()).ok_or_else(|| wrong(rest))?;
             let (head, mut pairs) = (self.ledger.add(&place, kind, name), Pairs::default());
             while !rest.is_empty() {
-                let pair = rest
-                    .split_once('=')
-                    .filter(|(key, _)| is_key(key) && !head.is("Parent"));
+                let pair = rest.split_once('=').filter(|(key, _)| {
+                    (is_key(key) || is_any(key, QOS_EDITS)) && !head.is("Parent")
+                });
                 let pair = pair.and_then(|(key, text)| Some((key, first_value(key, text)?)));
                 let (key, (value, behind)) = pair.ok_or_else(|| wrong(rest))?;
                 pairs.0.push(self.ledger.add(&place, key, value));

@@ -390,3 +390,22 @@ fn settings_of_daemons_are_left_only_if_they_restrict() {
         ["/etc/slurm.conf:4: accountingstorageenforce=safe,qos"]
     );
 }
+
+#[test]
+fn qos_lists_are_edited_as_in_coldfront_dumps() {
+    for (specs, expected) in [
+        ("QOS+=low,high", "high low normal"),
+        ("QOS+=low:Fairshare=2:QOS+='high':", "high low normal"),
+        ("QOS-=normal:qos+=low", "low"),
+        ("QOS+=low:QOS=high", "high low"),
+    ] {
+        let config = site(
+            ENFORCED,
+            &format!("QOS - 'high'\nAccount - 'x':{specs}"),
+            "",
+        )
+        .unwrap()
+        .config;
+        assert_eq!(config.teams["x"].qos.join(" "), expected, "{specs}");
+    }
+}
