@@ -27,6 +27,26 @@ const MAX_SHOWN: usize = 100;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Errors(pub Vec<Located>);
 
+impl Errors {
+    /// Points out no-break spaces in the lines that have errors, since nobody can see them.
+    fn of(text: &str, mut errors: Vec<Located>) -> Self {
+        let pasted = (1..)
+            .zip(text.lines())
+            .filter(|(_, line)| line.contains('\u{a0}'));
+        let pasted: BTreeSet<u64> = pasted.map(|(number, _)| number).collect();
+        for error in errors
+            .iter_mut()
+            .filter(|error| pasted.contains(&error.line))
+        {
+            error.fault.hint = format!(
+                "replace the no-break spaces (U+00A0) in this line with plain ones; {}",
+                error.fault.hint
+            );
+        }
+        Self(errors)
+    }
+}
+
 impl fmt::Display for Errors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&berth_types::units::counted(self.0.len(), "error"))?;
@@ -68,7 +88,7 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
             hint
         };
         let fault = Fault::new("not valid TOML", error.message(), hint);
-        Errors(vec![Located { line, fault }])
+        Errors::of(text, vec![Located { line, fault }])
     })?;
     let (mut config, mut lines) = (SiteConfig::default(), Lines::default());
     let read = document.read(|top| {
@@ -82,11 +102,12 @@ pub fn overlay(text: &str, base: &SiteConfig) -> Result<(SiteConfig, Vec<String>
     let mut defaults = base.default_teams.clone();
     drop_stale_defaults(&mut defaults, &config.teams);
     kept.extend(keep("default_teams", &mut config.default_teams, &defaults));
+    errors.extend(config.deduplicate().err().map(|fault| lines.locate(fault)));
     errors.extend(config.faults().into_iter().map(|fault| lines.locate(fault)));
     errors.sort_by_key(|error| error.line);
     match errors.is_empty() {
         true => Ok((config, kept)),
-        false => Err(Errors(errors)),
+        false => Err(Errors::of(text, errors)),
     }
 }
 
@@ -189,5 +210,46 @@ fn as_texts(value: &DeValue<'_>) -> Value {
         DeValue::Table(table) => (table.iter())
             .map(|(key, value)| (key.get_ref().to_string(), as_texts(value.get_ref())))
             .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_are_deduplicated_and_bounded() {
+        let with_members = |distinct: usize| {
+            let names = (0..=berth_types::site::MAX_LIST_NAMES)
+                .map(|number| format!("u{},", number % distinct));
+            parse(&format!(
+                "[teams.a]\nmembers = '{}'",
+                String::from_iter(names)
+            ))
+        };
+        assert_eq!(with_members(2).unwrap().teams["a"].members, ["u0", "u1"]);
+        let error = with_members(usize::MAX).unwrap_err().to_string();
+        assert!(
+            error.contains("line 2: teams.a.members: too many"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn errors_name_no_break_spaces() {
+        for line in [
+            "weight\u{a0}= 2",
+            "\u{a0}weight = 2",
+            "weight =\u{a0}2",
+            "parent = 'a\u{a0}'",
+        ] {
+            let error = parse(&format!("[teams.a]\n[teams.b]\n{line}"))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                error.contains("line 3") && error.contains("U+00A0"),
+                "{error}"
+            );
+        }
     }
 }

@@ -181,8 +181,12 @@ impl TryFrom<v1::ApplyConfigRequest> for Request {
     type Error = DecodeError;
 
     fn try_from(request: v1::ApplyConfigRequest) -> Result<Self, DecodeError> {
+        let mut config: SiteConfig = required(request.config, "config")?;
+        config
+            .deduplicate()
+            .map_err(|fault| DecodeError::new(&fault.field, fault.what, fault.hint))?;
         Ok(Self::ApplyConfig {
-            config: Arc::new(required(request.config, "config")?),
+            config: Arc::new(config),
             revision: request.revision,
         })
     }

@@ -19,6 +19,10 @@ pub const MAX_DEPTH: usize = 16;
 pub const MAX_QOS: usize = 2_000;
 /// Most bytes of an encoded configuration.
 pub const MAX_CONFIG_BYTES: usize = 12 << 20;
+/// Most names in one list, such as the members of a team.
+pub const MAX_LIST_NAMES: usize = 100_000;
+/// Most names in all lists together.
+pub const MAX_NAMES: usize = 1_000_000;
 /// Largest priority of a QOS, and the opposite of the smallest.
 pub const MAX_QOS_PRIORITY: i32 = 1_000_000_000;
 
@@ -69,6 +73,61 @@ impl SiteConfig {
     pub fn lineage(&self, name: &str) -> impl Iterator<Item = (&String, &Team)> + use<'_> {
         let parent = |(_, team): &(&String, &Team)| self.teams.get_key_value(&team.parent);
         std::iter::successors(self.teams.get_key_value(name), parent).take(MAX_DEPTH + 1)
+    }
+
+    /// Removes repeated names from all lists. This is apart from [`faults`](Self::faults), whose verdict on log entries must not change.
+    ///
+    /// # Errors
+    /// The first list that is still too long.
+    pub fn deduplicate(&mut self) -> Result<(), Fault> {
+        let mut total = 0;
+        let mut shrink = |table: &str, name: &str, key: &str, list: &mut Vec<String>| {
+            let mut seen = BTreeSet::new();
+            let distinct = list.iter().filter(|name| seen.insert(*name));
+            let distinct = Vec::from_iter(distinct.take(MAX_LIST_NAMES + 1).cloned());
+            total += distinct.len();
+            if distinct.len() > MAX_LIST_NAMES || total > MAX_NAMES {
+                let hint = format!(
+                    "at most {MAX_LIST_NAMES} in a list and {MAX_NAMES} in all; `groups` admits whole Unix groups"
+                );
+                return Err(Fault::new(
+                    format!("{table}.{name:.256}.{key}"),
+                    "too many names",
+                    hint,
+                ));
+            }
+            *list = distinct;
+            Ok(())
+        };
+        for (name, QueueConfig { terms, .. }) in &mut self.queues {
+            shrink("queues", name, "nodes", &mut terms.nodes)?;
+            shrink("queues", name, "users", &mut terms.users)?;
+            shrink("queues", name, "groups", &mut terms.groups)?;
+            shrink("queues", name, "accounts", &mut terms.accounts)?;
+            shrink(
+                "queues",
+                name,
+                "denied_accounts",
+                &mut terms.denied_accounts,
+            )?;
+            shrink("queues", name, "qos", &mut terms.qos)?;
+            shrink("queues", name, "denied_qos", &mut terms.denied_qos)?;
+        }
+        for (name, team) in &mut self.teams {
+            shrink("teams", name, "members", &mut team.members)?;
+            shrink("teams", name, "groups", &mut team.groups)?;
+            shrink("teams", name, "qos", &mut team.qos)?;
+            for (user, member) in &mut team.overrides {
+                let name = format!("{name}.overrides.{user}");
+                shrink("teams", &name, "qos", &mut member.qos)?;
+                shrink("teams", &name, "queues", &mut member.queues)?;
+            }
+        }
+        for (name, qos) in &mut self.qos {
+            shrink("qos", name, "users", &mut qos.users)?;
+            shrink("qos", name, "preempted_by", &mut qos.preempted_by)?;
+        }
+        Ok(())
     }
 
     /// Everything that is wrong with it. Fields are named as in the file.

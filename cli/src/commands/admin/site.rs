@@ -172,7 +172,9 @@ pub(super) async fn edit(
     loop {
         let mut after = before.clone();
         change(&mut after)?;
-        let faults = after.faults();
+        let faults = after
+            .deduplicate()
+            .map_or_else(|fault| vec![fault], |()| after.faults());
         if !faults.is_empty() {
             return Err(rejected(ApiError::faults("CONFIG_INVALID", faults)));
         }
