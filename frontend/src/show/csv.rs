@@ -5,23 +5,32 @@ use serde_json::{Map, Value};
 /// Keys under which answers have their list, where they have more than one.
 const LISTS: [&str; 2] = ["jobs", "rows"];
 
-/// A spreadsheet would compute a text that begins so (OWASP, CSV Injection). A number stays one.
+/// Quotes keep a cell whole also where `;` or a tab divides cells.
+fn quoted(text: &str) -> String {
+    format!("\"{}\"", text.replace('"', "\"\""))
+}
+
+/// A spreadsheet would compute a text that begins with a sign (OWASP, CSV Injection). Ids and parameters that are numbers as JSON
+/// writes them stay numbers; names such as `+1` and `007` do not.
 fn text_cell(text: &str) -> String {
+    if text.parse::<serde_json::Number>().is_ok() {
+        return text.to_owned();
+    }
     let signs = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
     let is_formula = text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(signs);
-    let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
-    let mark = if is_formula && !is_number { "'" } else { "" };
-    format!("{mark}{text}")
+    let mark = if is_formula { "'" } else { "" };
+    quoted(&format!("{mark}{text}"))
 }
 
 fn cell(value: &Value) -> String {
     match value {
-        Value::Null => String::new(),
+        Value::Null => quoted(""),
+        Value::Number(number) => number.to_string(),
         Value::String(text) => text_cell(text),
         Value::Array(all) if all.iter().all(Value::is_string) => {
             text_cell(&Vec::from_iter(all.iter().filter_map(Value::as_str)).join(" "))
         }
-        other => other.to_string(),
+        other => quoted(&other.to_string()),
     }
 }
 
@@ -78,26 +87,25 @@ pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) ->
         let wanted = all.keys().filter(|key| !(has_parts(key) && is_empty(key)));
         columns.extend(wanted.cloned());
     }
-    // Quotes keep a cell whole also where `;` or a tab divides cells.
-    let mut out = csv::WriterBuilder::new()
-        .quote_style(csv::QuoteStyle::NonNumeric)
-        .from_writer(Vec::new());
-    if heading && !columns.is_empty() {
-        let _ = out.write_record(columns.iter().map(|key| text_cell(key)));
-    }
-    for row in &rows {
-        let _ = out.write_record(
-            columns
-                .iter()
-                .map(|key| row.get(key).map(cell).unwrap_or_default()),
-        );
-    }
-    String::from_utf8_lossy(&out.into_inner().unwrap_or_default()).into_owned()
+    let line = |cell: &dyn Fn(&String) -> String| {
+        Vec::from_iter(columns.iter().map(cell)).join(",") + "\n"
+    };
+    let heading = (heading && !columns.is_empty()).then(|| line(&|key| text_cell(key)));
+    let rows = rows
+        .iter()
+        .map(|row| line(&|key| cell(row.get(key).unwrap_or(&Value::Null))));
+    heading.into_iter().chain(rows).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+
+    #[test]
+    fn names_that_only_resemble_numbers_stay_text() {
+        let cells = ["+1", "007", "nan", "-inf", "17", "-1e-3"].map(super::text_cell);
+        assert_eq!(cells.join(" "), r#""'+1" "007" "nan" "'-inf" 17 -1e-3"#);
+    }
 
     #[test]
     fn no_cell_is_a_formula_and_numbers_stay_numbers() {
