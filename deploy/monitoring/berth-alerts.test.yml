@@ -122,3 +122,34 @@ tests:
             exp_annotations:
               summary: The cluster has no leader
               description: Running jobs go on, but nothing starts and `fence` jobs stop soon. Start the masters that are down; a majority must run.
+
+  - name: budgets run low and run out
+    interval: 1m
+    input_series:
+      - {series: 'berth_team_budget_gpu_seconds{team="ads"}', values: 100+0x30}
+      - {series: 'berth_team_spent_gpu_seconds{team="ads"}', values: 50+0x30}
+      - {series: 'berth_team_jobs_waiting{team="ads"}', values: 1+0x30}
+      - {series: 'berth_team_budget_gpu_seconds{team="speech"}', values: 100+0x30}
+      - {series: 'berth_team_spent_gpu_seconds{team="speech"}', values: 95+0x30}
+      - {series: 'berth_team_jobs_waiting{team="speech"}', values: 1+0x30}
+      - {series: 'berth_team_budget_gpu_seconds{team="vision"}', values: 100+0x30}
+      - {series: 'berth_team_spent_gpu_seconds{team="vision"}', values: 104+0x30}
+      - {series: 'berth_team_jobs_waiting{team="vision"}', values: 2+0x30}
+      - {series: 'berth_team_budget_gpu_seconds{team="idle"}', values: 100+0x30}
+      - {series: 'berth_team_spent_gpu_seconds{team="idle"}', values: 100+0x30}
+      - {series: 'berth_team_jobs_waiting{team="idle"}', values: 0+0x30}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: BerthTeamBudgetLow
+        exp_alerts:
+          - exp_labels: {severity: info, team: speech}
+            exp_annotations:
+              summary: Team speech has spent 95% of its budget
+              description: Once it is spent, none of its jobs with GPUs starts. `berth teams` shows the budget.
+      - eval_time: 20m
+        alertname: BerthTeamBudgetSpent
+        exp_alerts:
+          - exp_labels: {severity: warning, team: vision}
+            exp_annotations:
+              summary: Team vision has spent its budget, and has pending jobs
+              description: Its jobs with GPUs wait for the next period. `berth team set --budget` raises the budget.

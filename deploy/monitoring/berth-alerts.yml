@@ -153,3 +153,23 @@ groups:
         annotations:
           summary: Job {{ $labels.job }} ({{ $labels.name }}) of {{ $labels.user }} holds GPUs and hardly uses them
           description: GPU utilisation was {{ $value | humanize }} % over the last hour. It may hang, wait for data, or be an open notebook.
+
+  - name: berth-teams
+    rules:
+      - alert: BerthTeamBudgetLow
+        expr: max by (team) (berth_team_spent_gpu_seconds) / (max by (team) (berth_team_budget_gpu_seconds) > 0) >= 0.9 < 1
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: Team {{ $labels.team }} has spent {{ $value | humanizePercentage }} of its budget
+          description: Once it is spent, none of its jobs with GPUs starts. `berth teams` shows the budget.
+
+      - alert: BerthTeamBudgetSpent
+        expr: >-
+          max by (team) (berth_team_spent_gpu_seconds) >= max by (team) (berth_team_budget_gpu_seconds)
+          and max by (team) (berth_team_jobs_waiting) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Team {{ $labels.team }} has spent its budget, and has pending jobs
+          description: Its jobs with GPUs wait for the next period. `berth team set --budget` raises the budget.

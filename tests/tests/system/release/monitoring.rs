@@ -190,6 +190,8 @@ async fn prometheus_reads_a_cluster_and_the_board_has_something_to_show() {
         (nodes.matches("\"ready\"").count() == 2).then_some(())
     })
     .unwrap();
+    let team = "team set vision --members * --quota 2 --budget 100/total";
+    succeeds(admin(&cluster, &[]).args(team.split(' ')));
     // Two run and one waits.
     let job = "name = 'bert'\n[[groups]]\nname = 'w'\ncommand = ['sleep', '600']\n[groups.resources]\ngpus = 2\n";
     std::fs::write(cluster.dir().join("job.toml"), job).unwrap();
