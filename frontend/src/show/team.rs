@@ -1,10 +1,10 @@
 //! Teams, QOS, usage by team, and changes of the site's configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_job::moment::rfc3339;
 use berth_job::site::{self, Change, Entry, amounts_value, flag_text};
-use berth_types::{SiteConfig, Team, TeamUsage, TeamView};
+use berth_types::{SiteConfig, Team, TeamUsage, TeamUsageRow, TeamView};
 use serde_json::{Value, json};
 
 use super::screen::{Screen, View};
@@ -178,22 +178,35 @@ pub fn qos(screen: &Screen, config: &SiteConfig) -> View {
 }
 
 /// A row for each team, which includes the teams below it, and then one for each of its users.
-pub fn usage(screen: &Screen, config: &SiteConfig, usage: &TeamUsage) -> View {
-    let mut sums = BTreeMap::<(Vec<&str>, Option<&str>), [u64; 2]>::new();
+fn usage_rows(config: &SiteConfig, usage: &TeamUsage, models: &BTreeSet<&str>) -> Vec<Value> {
+    let mut groups = BTreeMap::<(Vec<&str>, Option<&str>), Vec<&TeamUsageRow>>::new();
     for row in &usage.rows {
         let path = path(config, &row.team);
         let teams = (1..=path.len()).map(|length| (path[..length].to_vec(), None));
         for key in teams.chain([(path.clone(), Some(row.user.as_str()))]) {
-            let [gpu_ms, cpu_ms] = sums.entry(key).or_default();
-            (*gpu_ms, *cpu_ms) = (
-                gpu_ms.saturating_add(row.gpu_ms),
-                cpu_ms.saturating_add(row.cpu_ms),
-            );
+            groups.entry(key).or_default().push(row);
         }
     }
-    let rows = Vec::from_iter(sums.iter().map(|((path, user), [gpu_ms, cpu_ms])| {
-        json!({ "team": path.last(), "depth": path.len() - 1, "user": user, "gpu_hours": hours(*gpu_ms), "cpu_hours": hours(*cpu_ms) })
-    }));
+    Vec::from_iter(groups.iter().map(|((path, user), rows)| {
+        let sum = |ms: &dyn Fn(&TeamUsageRow) -> u64| hours(rows.iter().copied().map(ms).fold(0, u64::saturating_add));
+        let of_model = |model: &str| sum(&|row| row.gpu_ms_by_model.get(model).copied().unwrap_or(0));
+        json!({
+            "team": path.last(),
+            "depth": path.len() - 1,
+            "user": user,
+            "gpu_hours": sum(&|row| row.gpu_ms),
+            "cpu_hours": sum(&|row| row.cpu_ms),
+            "gpu_hours_by_model": Value::from_iter(models.iter().map(|model| (*model, of_model(model)))),
+        })
+    }))
+}
+
+/// Allocated time by team and user. The wide table has a column for each GPU model.
+pub fn usage(screen: &Screen, config: &SiteConfig, usage: &TeamUsage) -> View {
+    let models = usage.rows.iter().flat_map(|row| row.gpu_ms_by_model.keys());
+    let mut models = BTreeSet::from_iter(models.map(String::as_str));
+    let rows = usage_rows(config, usage, &models);
+    models.retain(|_| screen.wide());
     let total = hours(
         usage
             .rows
@@ -203,14 +216,22 @@ pub fn usage(screen: &Screen, config: &SiteConfig, usage: &TeamUsage) -> View {
     );
     let cells = rows.iter().filter(|_| screen.for_people()).map(|row| {
         let user = row["user"].as_str().unwrap_or("(all)").to_owned();
-        vec![
+        let mut cells = vec![
             indented(row, "team"),
             user,
             rounded(&row["gpu_hours"]),
             rounded(&row["cpu_hours"]),
-        ]
+        ];
+        cells.extend(
+            models
+                .iter()
+                .map(|model| rounded(&row["gpu_hours_by_model"][model])),
+        );
+        cells
     });
-    let headings = ["TEAM", "USER", "GPU-HOURS", "CPU-HOURS"];
+    let model_headings = Vec::from_iter(models.iter().map(|model| printable(model)));
+    let mut headings = vec!["TEAM", "USER", "GPU-HOURS", "CPU-HOURS"];
+    headings.extend(model_headings.iter().map(String::as_str));
     let (from, until) = (rfc3339(usage.from_ms), rfc3339(usage.to_ms));
     let mut text = screen.table(&headings, cells, &headings[2..]);
     if screen.heading {

@@ -31,7 +31,8 @@ alike!(TeamUsageRow {
     team,
     user,
     gpu_ms,
-    cpu_ms
+    cpu_ms,
+    gpu_ms_by_model
 });
 
 /// Like `alike!`, for a record that also has `limits`.

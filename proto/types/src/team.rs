@@ -182,4 +182,7 @@ pub struct TeamUsageRow {
     pub gpu_ms: u64,
     /// CPUs times milliseconds.
     pub cpu_ms: u64,
+    /// The parts of `gpu_ms` whose GPU model was recorded.
+    #[serde(default)]
+    pub gpu_ms_by_model: BTreeMap<String, u64>,
 }

@@ -405,3 +405,21 @@ fn a_new_budget_counts_what_a_deleted_team_below_it_has_used() {
     site.set_team("research", |team| team.budget = budget(Period::Year));
     site.stays_pending(1, of("speech"), "has spent its budget");
 }
+
+#[test]
+fn usage_is_recorded_by_gpu_model_once_all_masters_can() {
+    for version in [17, 18] {
+        let mut site = Site::with_teams("fifo", &[2]);
+        site.lab.state.cluster_version = version;
+        site.lab.add_node(lab::node("small", 1, "t4"));
+        let jobs = [(); 3].map(|()| site.submit(1, of("vision")));
+        site.pass(0);
+        site.pass(2 * HOUR);
+        site.lab.end(jobs[0], 0);
+        let usage = query::team_usage(&site.lab.state, 0, u64::MAX, site.lab.now_ms);
+        let mut expected = Amounts::from([("a100".into(), 4 * HOUR), ("t4".into(), 2 * HOUR)]);
+        expected.retain(|_, _| version == 18);
+        assert_eq!(usage.rows[0].gpu_ms, 6 * HOUR);
+        assert_eq!(usage.rows[0].gpu_ms_by_model, expected);
+    }
+}

@@ -85,6 +85,21 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
         let sum = sums.entry((team, user)).or_default();
         *sum = [0, 1].map(|at| sum[at].saturating_add(time[at] / u64::from(MILLI)));
     }
+    let open = teams.charges.values().flat_map(|charge| {
+        let ms = to_ms.saturating_sub(charge.since_ms.max(span.start));
+        let (team, user) = (teams.tree.name(charge.team), charge.user.as_str());
+        charge
+            .milligpu_by_model
+            .iter()
+            .map(move |(model, rate)| (team, user, model.as_str(), rate.saturating_mul(ms)))
+    });
+    let mut by_model: BTreeMap<(&str, &str), BTreeMap<String, u64>> = BTreeMap::new();
+    let model_rows = teams.periods.model_rows(span.clone()).chain(open);
+    for (team, user, model, time) in model_rows.filter(|(.., time)| *time > 0) {
+        let models = by_model.entry((team, user)).or_default();
+        let sum = models.entry(model.to_owned()).or_default();
+        *sum = sum.saturating_add(time / u64::from(MILLI));
+    }
     let rows = sums
         .into_iter()
         .map(|((team, user), [gpu_ms, cpu_ms])| TeamUsageRow {
@@ -92,6 +107,7 @@ pub fn team_usage(state: &State, from_ms: u64, to_ms: u64, now_ms: u64) -> TeamU
             user: user.to_owned(),
             gpu_ms,
             cpu_ms,
+            gpu_ms_by_model: by_model.remove(&(team, user)).unwrap_or_default(),
         });
     TeamUsage {
         from_ms: span.start.min(to_ms),

@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::{JobId, JobState, Period, Resource, TaskPhase, TeamId};
+use berth_types::rules::RELEASE_0_5;
+use berth_types::{JobId, JobState, Period, Resource, TaskPhase, TaskPlacement, TeamId};
 use serde::{Deserialize, Serialize};
 
 use super::{Allocated, Scope, Teams};
@@ -32,6 +33,9 @@ pub struct Charge {
     is_leaving: bool,
     /// Time before this is in [`Teams::periods`].
     pub(crate) since_ms: u64,
+    /// The GPUs of `running` by the model that their node reports, for usage reports.
+    #[serde(default)]
+    pub(crate) milligpu_by_model: BTreeMap<String, u64>,
 }
 
 /// The sum of a team's charges, and what it has had. GPU time is in thousandths of GPUs times milliseconds.
@@ -191,7 +195,12 @@ impl Teams {
             self.count(&charge, false, now_ms);
             let whose = (self.tree.name(charge.team), charge.user.as_str());
             let rates = [charge.running.milligpu, charge.running.millicpu];
-            self.periods.book(whose, rates, charge.since_ms..now_ms);
+            self.periods.book(
+                whose,
+                rates,
+                &charge.milligpu_by_model,
+                charge.since_ms..now_ms,
+            );
         }
     }
 
@@ -237,6 +246,7 @@ impl State {
         let live = Vec::from_iter(live.map(|task| &task.placement));
         let reserved = || reservation.iter().flat_map(|kept| &kept.placements);
         let running = Allocated::placed(self, spec, live.iter().copied());
+        let milligpu_by_model = self.milligpu_by_model(&live);
         let deadline_ms =
             (job.deadline_ms()).or_else(|| super::limits::deadline_ms(spec, reservation?.since_ms));
         let mut held = Allocated::placed(self, spec, live.iter().copied().chain(reserved()))
@@ -262,7 +272,25 @@ impl State {
             lent_milligpu,
             is_leaving,
             since_ms: self.time_ms,
+            milligpu_by_model,
         })
+    }
+
+    fn milligpu_by_model(&self, placements: &[&TaskPlacement]) -> BTreeMap<String, u64> {
+        let mut sums = BTreeMap::new();
+        if self.cluster_version < RELEASE_0_5 {
+            return sums;
+        }
+        for placement in placements {
+            let node = self.nodes.get(&placement.node);
+            for share in &placement.gpus {
+                if let Some(gpu) = node.and_then(|node| node.spec.gpus.get(usize::from(share.gpu)))
+                {
+                    *sums.entry(gpu.model.clone()).or_default() += u64::from(share.milligpu);
+                }
+            }
+        }
+        sums
     }
 
     /// Brings the charges of all [touched](Teams::touch) jobs up to date.

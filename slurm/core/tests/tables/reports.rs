@@ -36,6 +36,7 @@ fn sreport(line: &str) -> Result<String, berth_slurm::Refusal> {
         user: user.into(),
         gpu_ms: hours * 3_600_000,
         cpu_ms: hours * 36_000_000,
+        ..TeamUsageRow::default()
     });
     let (options, words) = SREPORT.read(&super::words(line))?;
     let report = Report::of(&words, &options, &site)?;
