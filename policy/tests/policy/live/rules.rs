@@ -1,8 +1,8 @@
 //! Priorities, quotas and limits of queues under policies that share out GPUs by what they are worth.
 
-use berth_api::Request;
+use berth_api::{Request, Response};
 use berth_baselines::by_name;
-use berth_types::QueueChange;
+use berth_types::{Budget, JobSpec, QueueChange, SiteConfig, Team};
 
 use super::master::{Master, gang};
 
@@ -129,4 +129,47 @@ fn jobs_of_a_queue_share_its_quota() {
         assert!(master.workers(first) > 0, "{policy}");
         assert!(master.workers(second) > 0, "{policy}");
     }
+}
+
+#[test]
+fn no_start_is_predicted_while_the_team_may_not_run_the_job() {
+    let mut master = Master::new(by_name("learned").unwrap(), &[4]);
+    let configure = |master: &mut Master, change: fn(&mut Team)| {
+        let mut team = Team {
+            members: vec!["*".into()],
+            ..Team::default()
+        };
+        change(&mut team);
+        let config = SiteConfig {
+            teams: [("lab".into(), team)].into(),
+            ..SiteConfig::default()
+        };
+        let answer = master.ask(Request::ApplyConfig {
+            config: config.into(),
+            revision: None,
+        });
+        assert!(matches!(answer, Response::Done(_)), "{answer:?}");
+        master.run(3_000);
+    };
+    configure(&mut master, |_| {});
+    let [_, job] = [(); 2].map(|()| {
+        master.submit(JobSpec {
+            time_limit_ms: 3_600_000,
+            ..gang("gpt", 4, 4)
+        })
+    });
+    let mut is_predicted = |change: fn(&mut Team)| {
+        configure(&mut master, change);
+        matches!(master.ask(Request::Why { job }), Response::Why(why) if why.expected.is_some())
+    };
+    assert!(is_predicted(|team| team.weight = 2));
+    assert!(!is_predicted(|team| team.budget = Some(Budget {
+        gpu_ms: 1,
+        ..Budget::default()
+    })));
+    assert!(!is_predicted(|team| team.members.clear()));
+    assert!(!is_predicted(
+        |team| team.limits.total = [("jobs".into(), 0)].into()
+    ));
+    assert!(is_predicted(|_| {}));
 }

@@ -7,6 +7,7 @@
 mod bridge_versions;
 mod clocks;
 mod cluster;
+mod consolidation;
 mod copies;
 #[cfg(debug_assertions)]
 mod cost;
