@@ -100,6 +100,11 @@ impl Calls {
         self.parked.len() + self.forwarded.len() + self.reads.len()
     }
 
+    /// Keeps a call until leadership moves.
+    pub(super) fn park(&mut self, call: Waiter) {
+        self.parked.push_back(call);
+    }
+
     fn id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
@@ -441,6 +446,9 @@ impl Replica {
         {
             let is_too_new = self.raft.leader().is_some() && !self.can_tell(&call.request);
             let response = match self.lead.is_some() || is_too_new {
+                true if let Request::RemoveMaster { id } = call.request => {
+                    super::members::leader_is_leaving(id)
+                }
                 true => not_upgraded(),
                 false => unavailable("NO_LEADER", "no leader could be reached in time"),
             };

@@ -78,7 +78,8 @@ pub(super) fn response_to(
             })
         }
         CommandResult::Done | CommandResult::Bundles(_) => {
-            Response::Done(done_text(request) + keys_text(state, request))
+            let warning = super::members::upgrade_warning(state, request);
+            Response::Done(done_text(request) + keys_text(state, request) + &warning)
         }
     }
 }

@@ -9,6 +9,7 @@ use super::{Effect, Replica};
 use berth_state::apply::{Applied, CommandResult, apply};
 use berth_state::codec;
 use berth_state::command::{Command, LogEntry};
+use berth_state::operations::OperationStep;
 
 impl Replica {
     pub(super) fn on_committed(&mut self, entry: &Entry, out: &mut Vec<Effect>) {
@@ -124,6 +125,9 @@ impl Leader<'_> {
             (Command::RegisterNode { spec, .. }, _) => {
                 self.rounds.want();
                 self.on_registered(&spec.name, out);
+            }
+            (Command::RecordOperation(OperationStep::SetInstance(name, _)), _) => {
+                self.pools.records.on_applied(name);
             }
             (Command::RecordOrphans(node, tasks), _) => {
                 _ = self.on_orphans_recorded(*node, tasks, out)

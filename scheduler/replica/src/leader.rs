@@ -26,7 +26,8 @@ use berth_state::command::Command;
 /// Node timeouts, time limits and membership are looked at this often.
 const SLOW_TICK_MS: u64 = 200;
 
-/// What a master remembers while it leads. The next leader begins without it.
+/// What a master remembers while it leads. The next leader begins without it, so nothing here may be needed to finish an
+/// operation: see `docs/design/leader.md`.
 pub(super) struct Memory {
     pub(super) agents: Agents,
     rounds: Rounds,
@@ -36,7 +37,7 @@ pub(super) struct Memory {
     changes: Changes,
     /// The next job whose wait is looked at.
     next_looked_at: JobId,
-    /// New master -> the one it replaces.
+    /// New master -> the one it replaces, while the cluster version is too low to log that.
     replacing: BTreeMap<MasterId, MasterId>,
     last_slow_ms: u64,
     last_progress_ms: u64,

@@ -3,8 +3,8 @@
 //! ```text
 //! add: AddLearner (with its address) --caught up--> Promote --(replace)--> Remove of the one replaced
 //! ```
-//! Whoever leads promotes learners that have caught up, so a failover in the middle only delays. Which master a new one
-//! replaces is remembered by the leader alone: after a failover just then, the operator removes the old one.
+//! The log has the learners and the retiring masters, so a failover in the middle only delays. A retiring leader transfers
+//! leadership, and the next one removes it. Below cluster version 18, only the leader knows whom a new master replaces.
 
 use berth_api::{Request, Response};
 use berth_raft::{MembershipChange, PeerProgress, ProposeError, Raft};
@@ -13,7 +13,9 @@ use berth_types::{ApiError, ErrorKind, MasterId, MasterInfo};
 use super::Effect;
 use super::leader::Leader;
 use super::proposals::Waiter;
-use berth_state::command::Command;
+use berth_state::State;
+use berth_state::command::{Command, RELEASE_0_5};
+use berth_state::operations::OperationStep;
 
 /// A learner whose log ends at most so far behind may vote: it will not hold up commits.
 const CAUGHT_UP_ENTRIES: u64 = 500;
@@ -36,6 +38,33 @@ fn refused(reason: &str, message: String, hint: &str) -> Response {
     ))
 }
 
+fn retire(id: MasterId, successor: Option<MasterId>) -> Command {
+    Command::RecordOperation(OperationStep::RetireMaster { id, successor })
+}
+
+/// The answer to the removal of a master that still leads.
+pub(super) fn leader_is_leaving(id: MasterId) -> Response {
+    Response::Error(ApiError::new(
+        ErrorKind::Unavailable,
+        "LEADER_IS_LEAVING",
+        format!("master {id} is the leader and is transferring leadership first"),
+        "try again in a moment",
+    ))
+}
+
+/// A warning for a replacement that the log cannot record yet.
+pub(super) fn upgrade_warning(state: &State, request: &Request) -> String {
+    match request {
+        Request::AddMaster {
+            replaces: Some(old),
+            ..
+        } if state.cluster_version < RELEASE_0_5 => format!(
+            "; until all masters are upgraded, a leader change interrupts this: if master {old} stays, run `berth masters remove {old}`"
+        ),
+        _ => String::new(),
+    }
+}
+
 /// Moves leadership to the voter that is furthest of those in contact that fit, if there is one.
 pub(super) fn hand_over(raft: &mut Raft, fits: impl Fn(&PeerProgress) -> bool) {
     let status = raft.status();
@@ -50,14 +79,72 @@ impl Leader<'_> {
     /// A client adds or removes a master.
     pub(super) fn change_members(&mut self, call: Waiter, out: &mut Vec<Effect>) {
         let verdict = match &call.request {
+            // The new master was added earlier, so only the removal is left.
+            Request::AddMaster {
+                id,
+                info,
+                replaces: Some(old),
+            } if self.logs_operations()
+                && id != old
+                && self.state.masters.get(id) == Some(info)
+                && self.state.masters.contains_key(old) =>
+            {
+                return self.proposals.push(retire(*old, Some(*id)), Some(call));
+            }
             Request::AddMaster { id, info, replaces } => self.add_master(*id, info, *replaces),
             Request::RemoveMaster { id } => self.remove_master(*id),
             _ => return,
         };
         match verdict {
+            Ok(change) if change.change == MembershipChange::Remove(self.config.id.0) => {
+                self.remove_self(call, out)
+            }
             Ok(change) => self.propose_change(change, Some(call), out),
             Err(response) => call.origin.respond(response, out),
         }
+    }
+
+    fn logs_operations(&self) -> bool {
+        self.state.cluster_version >= RELEASE_0_5
+    }
+
+    /// The next leader removes this master, and answers the call.
+    fn remove_self(&mut self, call: Waiter, out: &mut Vec<Effect>) {
+        if self.logs_operations() {
+            self.proposals.push(retire(self.config.id, None), None);
+            self.calls.park(call);
+        } else {
+            self.transfer_leadership();
+            call.origin.respond(leader_is_leaving(self.config.id), out);
+        }
+    }
+
+    /// Prefers a voter that has no reason to pass leadership on.
+    fn transfer_leadership(&mut self) {
+        let stays =
+            |id| !self.state.operations.retiring.contains_key(&id) && self.clock.agrees_with(id);
+        hand_over(self.raft, |peer| stays(MasterId(peer.id)));
+        if self.raft.status().transferring_to.is_none() {
+            hand_over(self.raft, |_| true);
+        }
+    }
+
+    /// True if a majority of the other voters is in contact.
+    fn has_quorum_without(&self, id: MasterId) -> bool {
+        let status = self.raft.status();
+        let others = status
+            .membership
+            .voters
+            .iter()
+            .filter(|voter| **voter != id.0);
+        let is_active = |voter: &&u64| {
+            **voter == status.id
+                || status
+                    .peers
+                    .iter()
+                    .any(|peer| peer.id == **voter && peer.recent_active)
+        };
+        2 * others.clone().filter(is_active).count() > others.count()
     }
 
     #[expect(clippy::result_large_err, reason = "masters change rarely")]
@@ -101,14 +188,17 @@ impl Leader<'_> {
             id,
             info: Some(info.clone()),
         };
+        let retirement = replaces
+            .filter(|_| self.logs_operations())
+            .map(|old| retire(old, Some(id)));
         Ok(Change {
             change: MembershipChange::AddLearner(id.0),
-            command: Some(set),
+            commands: [set].into_iter().chain(retirement).collect(),
         })
     }
 
     #[expect(clippy::result_large_err, reason = "masters change rarely")]
-    fn remove_master(&mut self, id: MasterId) -> Result<Change, Response> {
+    fn remove_master(&self, id: MasterId) -> Result<Change, Response> {
         let members = self.raft.membership();
         if !members.contains(id.0) {
             return Err(no_such_master(id));
@@ -117,24 +207,23 @@ impl Leader<'_> {
             let text = format!("master {id} is the only one that votes");
             return Err(refused("LAST_MASTER", text, "add another master first"));
         }
-        if id == self.config.id {
-            hand_over(self.raft, |_| true);
+        if !self.has_quorum_without(id) {
             let error = ApiError::new(
                 ErrorKind::Unavailable,
-                "LEADER_IS_LEAVING",
-                format!("master {id} is the leader and is transferring leadership first"),
-                "try again in a moment",
+                "QUORUM_AT_RISK",
+                format!("without master {id}, too few voters are in contact for a quorum"),
+                "first start or remove the masters that are down; `berth masters` shows them",
             );
             return Err(Response::Error(error));
         }
         Ok(Change {
             change: MembershipChange::Remove(id.0),
-            command: Some(Command::SetMaster { id, info: None }),
+            commands: vec![Command::SetMaster { id, info: None }],
         })
     }
 
     fn propose_change(&mut self, change: Change, call: Option<Waiter>, out: &mut Vec<Effect>) {
-        let commands: Vec<Command> = change.command.into_iter().collect();
+        let commands = change.commands;
         let waits = !commands.is_empty();
         let entry = self.proposals.entry(self.now_ms, commands);
         let encoded = self.proposals.encode(&entry);
@@ -145,6 +234,7 @@ impl Leader<'_> {
                     replaces: Some(old),
                     ..
                 }) = call.as_ref().map(|call| &call.request)
+                    && !self.logs_operations()
                 {
                     self.replacing.insert(*id, *old);
                 }
@@ -169,7 +259,7 @@ impl Leader<'_> {
         }
     }
 
-    /// Gives learners that have caught up their vote, and removes masters that were replaced. Called now and then.
+    /// Gives learners that have caught up their vote, and removes retiring masters.
     pub(super) fn advance_members(&mut self, out: &mut Vec<Effect>) {
         if !self.raft.may_change_membership() {
             return;
@@ -183,42 +273,38 @@ impl Leader<'_> {
             self.propose_change(
                 Change {
                     change: MembershipChange::Promote(*id),
-                    command: None,
+                    commands: Vec::new(),
                 },
                 None,
                 out,
             );
             return;
         }
-        let voters = &status.membership.voters;
-        let due = self
-            .replacing
+        let members = &status.membership;
+        self.replacing
+            .retain(|new, old| members.contains(new.0) && members.contains(old.0));
+        let logged = self
+            .state
+            .operations
+            .retiring
             .iter()
-            .find(|(new, _)| voters.contains(&new.0))
-            .map(|(new, old)| (*new, *old));
-        let Some((new, old)) = due else { return };
-        if !status.membership.contains(old.0) {
-            self.replacing.remove(&new);
-        } else if old == self.config.id {
-            hand_over(self.raft, |_| true);
-        } else {
-            let command = Some(Command::SetMaster {
-                id: old,
-                info: None,
-            });
-            self.propose_change(
-                Change {
-                    change: MembershipChange::Remove(old.0),
-                    command,
-                },
-                None,
-                out,
-            );
+            .map(|(old, new)| (*old, *new));
+        let unlogged = self.replacing.iter().map(|(new, old)| (*old, Some(*new)));
+        let due = logged
+            .chain(unlogged)
+            .filter(|(_, new)| new.is_none_or(|new| members.voters.contains(&new.0)))
+            .filter_map(|(old, _)| Some((old == self.config.id, self.remove_master(old).ok()?)));
+        // The leader goes last, which saves elections.
+        match due.min_by_key(|(is_leader, _)| *is_leader) {
+            Some((true, _)) => self.transfer_leadership(),
+            Some((false, change)) => self.propose_change(change, None, out),
+            None => {}
         }
     }
 }
 
+/// A change of Raft's membership, and the commands that share its entry.
 struct Change {
     change: MembershipChange,
-    command: Option<Command>,
+    commands: Vec<Command>,
 }

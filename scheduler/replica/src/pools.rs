@@ -6,10 +6,10 @@
 //!     |                 refused, or never came               | lost for long                 | nothing runs there
 //!     '------leaving: "take it away"-'-----------------------'-------------------------------'
 //! ```
-//! A node that is given back drains with the reason [`GIVEN_BACK`], so the log knows all but who is coming. The leader names the
-//! nodes, by the lowest number that is free. So a new leader, which does not know who is coming, asks for the same ones again, and
-//! a provider has to take asking for the same node twice for one request. A node that was given back and comes again takes work
-//! once it has registered: until then the log has it as it was.
+//! A node that is given back drains with the reason [`GIVEN_BACK`]. The leader names the nodes, by the lowest number that is free.
+//! Each launch and termination is in the log before the provider is called (`records`). A new leader repeats a call whose result
+//! the log lacks, so providers must be idempotent. A node that was given back and comes again takes work once it has registered:
+//! until then the log has it as it was.
 //!
 //! Nothing is taken from a job: only a node on which nothing runs is given back, and none with the last copy of a checkpoint that
 //! somebody may need. Nor is anything taken from a network that is cut in two.
@@ -19,6 +19,7 @@
 
 mod leaving;
 mod members;
+mod records;
 mod spare;
 
 use std::borrow::Cow;
@@ -32,9 +33,11 @@ use super::leader::Leader;
 use berth_planner::Plan;
 use berth_planner::policy::{Pool, is_name_of_pool, is_of_pool};
 use berth_state::command::Command;
+use berth_state::operations::InstancePhase;
 use berth_state::{Node, NodeShape, State};
 use leaving::Leaving;
 use members::{Members, Roster};
+use records::Records;
 use spare::LocalCheckpoints;
 
 /// Why a node drains that its pool does not need.
@@ -92,14 +95,25 @@ pub(super) struct Pools {
     shown: BTreeMap<String, u32>,
     /// How many it wants, where that is more.
     targets: BTreeMap<String, u32>,
-    /// Nodes that were asked for, by name: until when they are waited for. For ever while the provider has it in hand.
-    coming: BTreeMap<String, u64>,
+    /// Launches in progress, by node name.
+    coming: BTreeMap<String, Launch>,
+    pub(super) records: Records,
     leaving: Leaving,
     /// One for each configured pool, by name.
     rosters: BTreeMap<String, Roster>,
     refusals: BTreeMap<String, Refusals>,
     /// What a node of each pool really offers.
     seen: BTreeMap<String, Arc<NodeSpec>>,
+}
+
+#[derive(Clone, Copy)]
+enum Launch {
+    /// The provider is to be called, no earlier than this.
+    Due(u64),
+    /// The provider's command runs.
+    Asked,
+    /// The node has until then to register.
+    Booting(u64),
 }
 
 #[derive(Clone, Copy, Default)]
@@ -161,12 +175,16 @@ impl Pools {
             shown: BTreeMap::new(),
             targets: BTreeMap::new(),
             coming: BTreeMap::new(),
+            records: Records::default(),
             leaving: Leaving::default(),
             refusals: BTreeMap::new(),
             seen: BTreeMap::new(),
         };
         for change in state.nodes.insertions() {
             pools.on_node_changed(configs, state, &change);
+        }
+        for pool in configs {
+            pools.resume(pool, state, now_ms);
         }
         pools
     }
@@ -291,13 +309,24 @@ impl Pools {
         if now_ms >= self.settled_ms {
             self.let_go(pool, &members, state, now_ms);
         }
-        let leaving = self.leaving.ask(&pool.name, state, now_ms).into_iter();
+        let leaving = self
+            .leaving
+            .ask(&pool.name, &self.records, state, now_ms)
+            .into_iter();
         steps.extend(leaving.map(|name| Step::Provide(name, ProviderRequest::TakeAway)));
         let members = self.members(pool, state, now_ms);
         let target = self.targets.get(&pool.name).copied().unwrap_or(0);
         let target = target.min(pool.max_nodes).max(pool.min_nodes);
         let more = target.saturating_sub(members.held());
         self.grow(pool, state, &members, more, now_ms, &mut steps);
+        for (name, launch) in &mut self.coming {
+            let is_due = matches!(*launch, Launch::Due(from_ms) if from_ms <= now_ms);
+            if is_due && pool.named(name) && self.records.has(state, name, InstancePhase::Launching)
+            {
+                *launch = Launch::Asked;
+                steps.push(Step::Provide(name.clone(), ProviderRequest::Bring));
+            }
+        }
         steps
     }
 
@@ -321,7 +350,9 @@ impl Pools {
 
     /// What does not come in time may still cost something: it is taken away.
     fn give_up(&mut self, pool: &PoolConfig, now_ms: u64) {
-        let is_late = |name: &String, until_ms: &mut u64| pool.named(name) && *until_ms <= now_ms;
+        let is_late = |name: &String, launch: &mut Launch| {
+            pool.named(name) && matches!(*launch, Launch::Booting(until_ms) if until_ms <= now_ms)
+        };
         let late: Vec<String> = (self.coming.extract_if(.., is_late))
             .map(|(name, _)| name)
             .collect();
@@ -338,7 +369,8 @@ impl Pools {
         let idle = members.given_back.iter();
         let idle = idle.filter(|node| node.is_idle());
         let gone = members.gone.iter().filter(|_| !members.are_cut_off());
-        let mut unneeded = idle.chain(gone).peekable();
+        let lost = self.lost_while_draining(pool, state);
+        let mut unneeded = idle.chain(gone).chain(&lost).peekable();
         if unneeded.peek().is_none() {
             return;
         }
@@ -376,18 +408,17 @@ impl Pools {
         };
         let names: Vec<String> = names.filter(is_free).take(more).collect();
         for name in names {
-            steps.push(Step::Provide(name.clone(), ProviderRequest::Bring));
-            self.coming.insert(name, u64::MAX);
+            self.coming.insert(name, Launch::Due(now_ms));
         }
     }
 
     /// The provider has brought a node, or has not.
     fn on_brought(&mut self, pool: &PoolConfig, name: &str, ok: bool, state: &State, now_ms: u64) {
-        let Some(until_ms) = self.coming.get_mut(name) else {
+        let Some(launch) = self.coming.get_mut(name) else {
             return;
         };
         if ok {
-            *until_ms = now_ms.saturating_add(pool.patience_ms());
+            *launch = Launch::Booting(now_ms.saturating_add(pool.patience_ms()));
             return;
         }
         let is_here = state.node_named(name).is_some_and(|node| !node.lost);
@@ -433,6 +464,8 @@ impl Leader<'_> {
             for node in self.pools.aim(pool, target, &keep, self.state, now_ms) {
                 let drain = Some(given_back());
                 self.proposals.push(Command::SetDrain { node, drain }, None);
+                let name = self.state.nodes[&node].name();
+                self.record_instance(pool, name, Some(InstancePhase::Draining));
             }
         }
     }
@@ -453,6 +486,7 @@ impl Leader<'_> {
                     }
                 }
             }
+            self.record_instances(pool);
         }
     }
 

@@ -212,6 +212,7 @@ impl Transition<'_> {
             Command::OrderNode(node, order) => self.order_node(*node, *order).into(),
             Command::ApplyConfig(config, revision) => self.apply_config(config, *revision).into(),
             Command::RenewWindows => self.renew_windows(),
+            Command::RecordOperation(step) => self.record_operation(step).into(),
             Command::MoveJobs(moves) => self.move_jobs(moves),
             Command::RecordTurns(jobs) => self.record_turns(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),

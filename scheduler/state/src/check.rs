@@ -17,6 +17,7 @@ mod health;
 mod keys;
 mod ledger;
 mod nodes;
+mod operations;
 mod order;
 mod orphans;
 mod outbox;
@@ -79,6 +80,7 @@ impl State {
         keys::check(self, &mut report);
         ledger::check(self, &mut report);
         nodes::check(self, &mut report);
+        operations::check(self, &mut report);
         order::check(self, &rebuilt, &mut report);
         orphans::check(self, &mut report);
         outbox::check(self, &mut report);

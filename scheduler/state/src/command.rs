@@ -331,6 +331,8 @@ pub enum Command {
     ApplyConfig(Arc<berth_types::SiteConfig>, Option<u64>),
     /// Repeating reservations that are over move on to their next time.
     RenewWindows,
+    /// A step of an operation that any leader must be able to finish.
+    RecordOperation(crate::operations::OperationStep),
 }
 
 /// About a node. Written to the log: the list is append-only.
@@ -525,6 +527,7 @@ impl Command {
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
+            Command::RecordOperation(_) => RELEASE_0_5,
             Command::RenewWindows => REQUESTS_SINCE,
             Command::RecordPods(report) if report.needs_workloads() => REQUESTS_SINCE,
             Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,

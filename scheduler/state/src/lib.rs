@@ -14,6 +14,7 @@ pub mod codec;
 pub mod command;
 pub mod health;
 pub mod ledger;
+pub mod operations;
 pub mod parcel;
 pub mod query;
 pub mod reboot;

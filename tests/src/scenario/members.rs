@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use berth_proto::v1::JobState;
 
 use super::torn::voters;
@@ -76,12 +76,8 @@ async fn change_all(cluster: &mut Cluster, measured: &mut Measured) -> anyhow::R
     cluster.forget_master(leader);
 
     let leader = cluster.client()?.leader().await?;
-    let follower = *left
-        .iter()
-        .find(|id| **id != leader)
-        .context("four masters")?;
     let address = cluster.start_joining_master(6).await?;
-    let old = follower.to_string();
+    let old = leader.to_string();
     let replace = [
         "masters",
         "replace",
@@ -92,11 +88,14 @@ async fn change_all(cluster: &mut Cluster, measured: &mut Measured) -> anyhow::R
         &address,
     ];
     cluster.berth(&replace).await?.ok()?;
-    let mut left: Vec<u64> = left.into_iter().filter(|id| *id != follower).collect();
+    let mut left: Vec<u64> = left.into_iter().filter(|id| *id != leader).collect();
     left.push(6);
     let took = voters(&cluster.client()?, &left).await?;
-    measured.time(&format!("a follower ({follower}) is replaced after"), took);
-    cluster.forget_master(follower);
+    measured.time(
+        &format!("the next leader ({leader}) is replaced after"),
+        took,
+    );
+    cluster.forget_master(leader);
 
     // Two members at one address would be one process with two votes.
     let again = cluster.berth(&["masters", "add", &old, &address]).await?;

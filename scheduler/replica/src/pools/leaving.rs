@@ -10,8 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{PATIENCE_MS, is_absent, pause_ms};
+use super::{PATIENCE_MS, Records, is_absent, pause_ms};
 use berth_state::State;
+use berth_state::operations::InstancePhase;
 
 /// By name of the node.
 #[derive(Default)]
@@ -43,10 +44,17 @@ impl Leaving {
         self.0.keys()
     }
 
+    pub(super) fn names_in(&self, pool: &str) -> impl Iterator<Item = &String> {
+        let of_pool = self
+            .0
+            .iter()
+            .filter(move |(_, departure)| departure.pool == pool);
+        of_pool.map(|(name, _)| name)
+    }
+
     /// How many of a pool.
     pub(super) fn count(&self, pool: &str) -> u32 {
-        let of_pool = self.0.values().filter(|departure| departure.pool == pool);
-        u32::try_from(of_pool.count()).unwrap_or(u32::MAX)
+        u32::try_from(self.names_in(pool).count()).unwrap_or(u32::MAX)
     }
 
     /// A machine is to be taken away.
@@ -68,10 +76,17 @@ impl Leaving {
     }
 
     /// Those of a pool that the provider is to be asked for now. A job that came there in the last moment may finish.
-    pub(super) fn ask(&mut self, pool: &str, state: &State, now_ms: u64) -> Vec<String> {
-        let is_idle = |name: &str| {
+    pub(super) fn ask(
+        &mut self,
+        pool: &str,
+        records: &Records,
+        state: &State,
+        now_ms: u64,
+    ) -> Vec<String> {
+        let may_go = |name: &str| {
             let node = state.node_named(name);
-            node.is_none_or(|node| node.is_idle())
+            node.is_none_or(|node| node.is_idle() && (node.lost || node.drain.is_some()))
+                && records.has(state, name, InstancePhase::Terminating)
         };
         let mut asked = Vec::new();
         for (name, departure) in &mut self.0 {
@@ -79,7 +94,7 @@ impl Leaving {
                 Stage::Due(from_ms) | Stage::Done(from_ms) => from_ms <= now_ms,
                 Stage::Asked => false,
             };
-            if is_due && departure.pool == pool && is_idle(name) {
+            if is_due && departure.pool == pool && may_go(name) {
                 departure.stage = Stage::Asked;
                 asked.push(name.clone());
             }

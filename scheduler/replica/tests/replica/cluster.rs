@@ -188,6 +188,17 @@ impl Cluster {
         *following.expect("somebody follows").0
     }
 
+    /// Whoever leads hands over to another master.
+    pub(crate) fn change_leader(&mut self) {
+        let (leader, mut effects) = (self.leader(), Vec::new());
+        self.replicas
+            .get_mut(&leader)
+            .unwrap()
+            .step_aside(&mut effects);
+        self.carry_out(leader, effects);
+        self.run(100);
+    }
+
     /// Lets virtual time pass.
     pub(crate) fn run(&mut self, ms: u64) {
         for _ in 0..ms / 20 {

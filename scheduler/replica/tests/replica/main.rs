@@ -20,6 +20,7 @@ mod gpus;
 mod kinds;
 mod lease;
 mod lost_tasks;
+mod members;
 mod nodes;
 mod pace;
 mod patience;

@@ -294,7 +294,81 @@ fn a_new_leader_asks_for_the_same_nodes() {
     let leader = elastic.cluster.leader();
     elastic.cluster.replicas.remove(&leader);
     elastic.cluster.run(3_000);
+    assert_eq!(elastic.asked(), [], "the first command may still run");
+    elastic.pass(BOOT_MS);
     assert_eq!(elastic.asked(), bring(&[0]));
+}
+
+#[test]
+fn the_provider_is_called_only_after_the_log_has_the_launch() {
+    let mut elastic = Elastic::start(1, 0);
+    let master = elastic.cluster.leader();
+    elastic.cluster.submit(master, gang(2));
+    elastic.cluster.hung = Some((master, Default::default()));
+    elastic.wants(1);
+    elastic.pass(3_000);
+    assert_eq!(
+        (elastic.asked(), elastic.cluster.shown[0].coming),
+        (vec![], 1)
+    );
+    elastic.cluster.unhang();
+    elastic.pass(1_000);
+    assert_eq!(elastic.asked(), bring(&[0]));
+}
+
+#[test]
+fn an_instance_that_never_boots_is_launched_once_and_terminated_by_later_leaders() {
+    let mut elastic = Elastic::start(3, 1);
+    elastic.pass(1_000);
+    assert_eq!(elastic.asked(), bring(&[0]));
+    elastic.answer(0, ProviderRequest::Bring, true);
+    elastic.pass(1_000);
+    elastic.cluster.change_leader();
+    elastic.pass(3 * BOOT_MS + 62_000);
+    assert_eq!(elastic.asked(), take_away(0));
+    elastic.cluster.change_leader();
+    elastic.pass(SETTLED_MS + 1_000);
+    assert_eq!(elastic.asked(), [bring(&[1]), take_away(0)].concat());
+}
+
+/// Three masters, and a node that was drained for scale-down a moment ago.
+fn scaling_down() -> Elastic {
+    let mut elastic = Elastic::start(3, 0);
+    elastic.wants(1);
+    elastic.cluster.submit(elastic.cluster.leader(), gang(8));
+    elastic.pass(1_000);
+    elastic.gets(0..1);
+    elastic.pass(SETTLED_MS);
+    elastic.wants(0);
+    assert!((0..100).any(|_| {
+        elastic.cluster.run(20);
+        elastic.drain_reason(1).is_some()
+    }));
+    elastic
+}
+
+#[test]
+fn a_node_that_is_lost_between_its_drain_and_its_termination_is_terminated() {
+    let mut elastic = scaling_down();
+    elastic.cluster.change_leader();
+    assert_eq!(elastic.asked(), []);
+    elastic.pass(SETTLED_MS + 1_000);
+    assert_eq!(elastic.asked(), take_away(0));
+    elastic.answer(0, ProviderRequest::TakeAway, true);
+    elastic.pass(1_000);
+    assert!(elastic.cluster.state().operations.instances.is_empty());
+}
+
+#[test]
+fn a_new_leader_gives_no_work_to_a_node_that_is_being_terminated() {
+    let mut elastic = scaling_down();
+    elastic.pass(1_000);
+    assert_eq!(elastic.asked(), take_away(0));
+    elastic.cluster.change_leader();
+    elastic.wants(1);
+    elastic.comes(0);
+    elastic.pass(3_000);
+    assert_eq!((elastic.asked(), elastic.ready()), (bring(&[1]), 0));
 }
 
 #[test]

@@ -4,6 +4,7 @@ pub(super) mod certificates;
 pub(super) mod config;
 pub(super) mod masters;
 pub(super) mod messages;
+pub(super) mod operations;
 pub(super) mod queues;
 pub(super) mod rollout;
 pub(super) mod secrets;

@@ -280,6 +280,9 @@ pub struct State {
     /// Teams and QOS.
     #[serde(default)]
     pub teams: crate::teams::Teams,
+    /// Changes of masters and of pools that are in progress.
+    #[serde(default)]
+    pub operations: crate::operations::Operations,
     /// Deadlines, users and counts. Derived.
     #[serde(skip)]
     pub index: Indexes,

@@ -126,6 +126,7 @@ impl State {
         self.epoch_floor = self.epoch_floor.saturating_add(EPOCH_LEAP);
         self.skip_ids(self.next_job.saturating_add(bump));
         self.restored.first_job = self.next_job;
+        self.restore_operations();
         self.track_changes();
         for id in self.active.clone() {
             if let Some(job) = self.job_mut(id).filter(|job| job.spec.tasks.allocation) {

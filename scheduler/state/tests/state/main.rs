@@ -13,6 +13,7 @@ mod laws;
 mod limits;
 mod make;
 mod messages;
+mod operations;
 mod pods;
 mod random;
 mod reads;

@@ -51,6 +51,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.push(("ApplyConfig", Command::ApplyConfig(site().into(), Some(7))));
     all.push(("RenewWindows", Command::RenewWindows));
     all.extend(maintenance_commands());
+    all.extend(crate::operations::commands());
     all
 }
 

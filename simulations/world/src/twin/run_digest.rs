@@ -68,6 +68,7 @@ impl RunDigest {
             | Command::SetQueue { .. }
             | Command::ApplyConfig(..)
             | Command::RenewWindows
+            | Command::RecordOperation(_)
             | Command::DeleteQueue { .. }
             | Command::SetWindow(_)
             | Command::DeleteWindow(_)

@@ -55,6 +55,10 @@ impl Transition<'_> {
             None if known.is_none() => return Err(Rejection::BadMaster(id)),
             None => {
                 self.state.masters.remove(&id);
+                self.state.operations.on_master_removed(id);
+                if self.state.masters.len() == 1 {
+                    self.state.operations.retiring.clear();
+                }
                 self.event(
                     "master.removed",
                     None,

@@ -1,0 +1,123 @@
+//! Changes of membership finish under any leader.
+
+use berth_api::{Request, Response};
+use berth_types::{MasterId, MasterInfo};
+
+use crate::cluster::Cluster;
+
+fn add(id: u64, replaces: Option<MasterId>) -> Request {
+    let address = format!("127.0.0.1:{}", 7600 + id);
+    Request::AddMaster {
+        id: MasterId(id),
+        info: MasterInfo { address },
+        replaces,
+    }
+}
+
+fn accepted(cluster: &mut Cluster, request: Request) -> String {
+    match cluster.ask(cluster.leader(), request) {
+        Response::Done(text) => text,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Soon the voters are the masters up to `last` without `removed`, and nothing is left to do.
+#[track_caller]
+fn assert_voters(cluster: &mut Cluster, last: u64, removed: &[MasterId]) {
+    cluster.run(4_000);
+    let expected = Vec::from_iter((1..=last).filter(|id| !removed.contains(&MasterId(*id))));
+    assert_eq!(
+        cluster.replicas[&cluster.leader()]
+            .status()
+            .membership
+            .voters,
+        expected
+    );
+    assert_eq!(cluster.state().masters.len(), expected.len());
+    assert!(cluster.state().operations.retiring.is_empty());
+}
+
+#[test]
+fn all_masters_are_replaced_at_once_the_leader_included() {
+    for count in [1, 3] {
+        let mut cluster = Cluster::new(count);
+        let old = Vec::from_iter((1..=count).map(MasterId));
+        for id in &old {
+            accepted(&mut cluster, add(id.0 + count, Some(*id)));
+        }
+        for id in &old {
+            cluster.add(MasterId(id.0 + count), None);
+        }
+        assert_voters(&mut cluster, 2 * count, &old);
+    }
+}
+
+#[test]
+fn a_replacement_finishes_whenever_the_leader_dies() {
+    for after_ms in (20..700).step_by(60) {
+        for choose in [Cluster::leader, Cluster::follower] {
+            let mut cluster = Cluster::new(3);
+            let (leader, old) = (cluster.leader(), choose(&cluster));
+            cluster.add(MasterId(4), None);
+            cluster.call(leader, add(4, Some(old)));
+            cluster.run(after_ms);
+            cluster.replicas.remove(&leader);
+            assert_voters(&mut cluster, 4, &[old]);
+        }
+    }
+}
+
+#[test]
+fn a_master_that_votes_already_can_replace_another() {
+    let mut cluster = Cluster::new(4);
+    let old = MasterId(1);
+    accepted(&mut cluster, add(4, Some(old)));
+    assert_voters(&mut cluster, 4, &[old]);
+}
+
+#[test]
+fn one_call_removes_the_leader_even_if_it_dies() {
+    for dies in [false, true] {
+        let mut cluster = Cluster::new(3);
+        let id = cluster.leader();
+        let call = cluster.call(id, Request::RemoveMaster { id });
+        cluster.settle();
+        if dies {
+            cluster.replicas.remove(&id);
+        }
+        assert_voters(&mut cluster, 3, &[id]);
+        assert_eq!(
+            matches!(cluster.replies.get(&call), Some(Response::Done(_))),
+            !dies
+        );
+    }
+}
+
+#[test]
+fn a_removal_never_costs_the_quorum() {
+    let mut cluster = Cluster::new(3);
+    let dead = cluster.follower();
+    cluster.replicas.remove(&dead);
+    cluster.run(1_000);
+    for id in [cluster.leader(), cluster.follower()] {
+        match cluster.ask(cluster.leader(), Request::RemoveMaster { id }) {
+            Response::Error(error) => assert_eq!(error.reason, "QUORUM_AT_RISK"),
+            other => panic!("{other:?}"),
+        }
+    }
+    accepted(&mut cluster, Request::RemoveMaster { id: dead });
+    assert_voters(&mut cluster, 3, &[dead]);
+}
+
+#[test]
+fn a_master_that_holds_up_an_upgrade_is_replaced_with_a_warning() {
+    let mut cluster = Cluster::with_old(3, (1..=3).map(MasterId).collect());
+    let old = cluster.follower();
+    cluster.add(MasterId(4), None);
+    let text = accepted(&mut cluster, add(4, Some(old)));
+    assert!(
+        text.contains(&format!("berth masters remove {old}")),
+        "{text}"
+    );
+    assert_voters(&mut cluster, 4, &[old]);
+}

@@ -1,0 +1,48 @@
+//! Records the steps of [operations](crate::operations).
+
+use berth_types::MasterId;
+
+use crate::apply::Rejection;
+use crate::apply::transition::Transition;
+use crate::operations::OperationStep;
+
+impl Transition<'_> {
+    pub(in crate::apply) fn record_operation(
+        &mut self,
+        step: &OperationStep,
+    ) -> Result<(), Rejection> {
+        let instances = &mut self.state.operations.instances;
+        match step {
+            OperationStep::RetireMaster { id, successor } => {
+                return self.retire_master(*id, *successor);
+            }
+            OperationStep::SetInstance(name, Some(instance)) => {
+                instances.insert(name.clone(), instance.clone())
+            }
+            OperationStep::SetInstance(name, None) => instances.remove(name),
+        };
+        Ok(())
+    }
+
+    fn retire_master(
+        &mut self,
+        id: MasterId,
+        successor: Option<MasterId>,
+    ) -> Result<(), Rejection> {
+        let masters = &self.state.masters;
+        if !masters.contains_key(&id) || masters.len() == 1 {
+            return Err(Rejection::BadMaster(id));
+        }
+        if let Some(bad) = successor.filter(|new| *new == id || !masters.contains_key(new)) {
+            return Err(Rejection::BadMaster(bad));
+        }
+        if self.state.operations.retiring.insert(id, successor) != Some(successor) {
+            let text = match successor {
+                Some(new) => format!("master {id} will be removed once master {new} votes"),
+                None => format!("master {id} will be removed once another master leads"),
+            };
+            self.event("master.retiring", None, None, text);
+        }
+        Ok(())
+    }
+}

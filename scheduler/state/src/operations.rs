@@ -1,0 +1,87 @@
+//! Operations of several steps on masters and on the instances of pools. Each is recorded before it begins, so any leader finishes it.
+
+use berth_types::MasterId;
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use crate::State;
+use crate::records::persistent;
+
+/// The operations in progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Operations {
+    /// Masters to remove, each with the successor that must vote first, if it has one.
+    #[serde(with = "persistent::map")]
+    pub retiring: OrdMap<MasterId, Option<MasterId>>,
+    /// Instances that are entering or leaving their pool, by node name. A node in service has no record.
+    #[serde(with = "persistent::map")]
+    pub instances: OrdMap<String, Instance>,
+}
+
+/// A machine that a pool's provider creates or deletes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Instance {
+    /// Name of its pool.
+    pub pool: String,
+    /// How far it has come.
+    pub phase: InstancePhase,
+}
+
+/// Written to the log: the list is append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum InstancePhase {
+    /// The provider may have been asked to create it.
+    Launching,
+    /// The provider has created it, and its agent has not registered.
+    Booting,
+    /// Its node is drained for scale-down, and can still return to service.
+    Draining,
+    /// The provider may have been asked to delete it, so it takes no more work.
+    Terminating,
+}
+
+/// A change to [`Operations`]. Written to the log: the list is append-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OperationStep {
+    /// A master is to be removed. The record ends with its removal.
+    RetireMaster {
+        /// The master.
+        id: MasterId,
+        /// The master that must vote first.
+        successor: Option<MasterId>,
+    },
+    /// Sets or deletes the record of the instance with this node name.
+    SetInstance(String, Option<Instance>),
+}
+
+impl Operations {
+    /// A replacement by the removed master passes to that master's own successor, or is cancelled.
+    pub(crate) fn on_master_removed(&mut self, removed: MasterId) {
+        let next = self.retiring.remove(&removed).flatten();
+        for (id, successor) in self.retiring.clone() {
+            if successor != Some(removed) {
+                continue;
+            }
+            match next.filter(|next| *next != id) {
+                Some(next) => self.retiring.insert(id, Some(next)),
+                None => self.retiring.remove(&id),
+            };
+        }
+    }
+}
+
+impl State {
+    /// A restored cluster has its own masters. It decides terminations again, since a name may have a new instance by now.
+    pub(crate) fn restore_operations(&mut self) {
+        self.operations.retiring.clear();
+        for (name, mut instance) in self.operations.instances.clone() {
+            if instance.phase == InstancePhase::Terminating {
+                instance.phase = match self.node_named(&name) {
+                    Some(node) if !node.lost => InstancePhase::Draining,
+                    _ => InstancePhase::Booting,
+                };
+                self.operations.instances.insert(name, instance);
+            }
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Records of operations in progress.
+
+use berth_state::apply::apply;
+use berth_state::codec::{decode_state, encode_state};
+use berth_state::command::{CLUSTER_VERSION, ProposalTag};
+use berth_state::operations::{Instance, InstancePhase, OperationStep};
+use berth_state::{Command, LogEntry, State};
+use berth_types::{MasterId, MasterInfo};
+
+pub(crate) fn commands() -> Vec<(&'static str, Command)> {
+    vec![
+        ("RetireMaster", retire(1, Some(4))),
+        ("SetInstance", terminate()),
+    ]
+}
+
+fn retire(id: u64, successor: Option<u64>) -> Command {
+    let (id, successor) = (MasterId(id), successor.map(MasterId));
+    Command::RecordOperation(OperationStep::RetireMaster { id, successor })
+}
+
+fn remove(id: u64) -> Command {
+    Command::SetMaster {
+        id: MasterId(id),
+        info: None,
+    }
+}
+
+fn terminate() -> Command {
+    let instance = Instance {
+        pool: "burst".into(),
+        phase: InstancePhase::Terminating,
+    };
+    Command::RecordOperation(OperationStep::SetInstance("burst-0".into(), Some(instance)))
+}
+
+/// The snapshot of a cluster of three masters after these commands.
+fn after(commands: &[Command]) -> State {
+    let master = |id| {
+        (
+            MasterId(id),
+            MasterInfo {
+                address: format!("master-{id}:7600"),
+            },
+        )
+    };
+    let start = [
+        Command::Bootstrap {
+            cluster_id: 1,
+            masters: (1..=3).map(master).collect(),
+        },
+        Command::SetClusterVersion {
+            version: CLUSTER_VERSION,
+        },
+    ];
+    let entry = LogEntry {
+        tag: ProposalTag::default(),
+        stamp_ms: 1,
+        commands: [&start, commands].concat(),
+    };
+    let mut state = State::new();
+    apply(&mut state, 1, &entry);
+    assert_eq!(state.check(), Ok(()));
+    decode_state(&encode_state(&state)).expect("it was just written")
+}
+
+#[test]
+fn a_replacement_follows_the_removal_of_either_master() {
+    for (then, successor) in [
+        (vec![], Some(2)),
+        (
+            vec![retire(9, None), retire(1, Some(9)), retire(1, Some(1))],
+            Some(2),
+        ),
+        (vec![remove(1)], None),
+        (vec![remove(2)], None),
+        (vec![retire(2, Some(3)), remove(2)], Some(3)),
+        (vec![retire(2, Some(1)), remove(2)], None),
+        (vec![retire(1, None), remove(2), remove(3)], None),
+    ] {
+        let state = after(&[vec![retire(1, Some(2))], then.clone()].concat());
+        let expected = successor.map(|new| (MasterId(1), Some(MasterId(new))));
+        assert_eq!(
+            Vec::from_iter(state.operations.retiring),
+            Vec::from_iter(expected),
+            "{then:?}"
+        );
+    }
+}
+
+#[test]
+fn a_restore_removes_no_master_and_lets_an_instance_register() {
+    let mut state = after(&[retire(1, Some(2)), terminate()]);
+    state.restore(1_000);
+    assert!(state.operations.retiring.is_empty());
+    assert_eq!(
+        state.operations.instances["burst-0"].phase,
+        InstancePhase::Booting
+    );
+}
