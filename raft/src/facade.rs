@@ -12,6 +12,7 @@ use crate::backoff::Backoff;
 use crate::election::Election;
 use crate::intake::{Admission, Situation, judge};
 use crate::pipeline::{Draft, InFlight};
+use crate::resend::ResendFilter;
 use crate::status::Role;
 use crate::tail::Tail;
 use crate::{
@@ -47,6 +48,7 @@ pub struct Raft {
     ticks: u64,
     heard: BTreeMap<PeerId, u64>,
     backoff: Backoff,
+    pub(crate) resends: ResendFilter,
     /// Index of a snapshot that was shown to raft-rs as if this member were in it; see `welcome_snapshot`.
     pub(crate) welcomed: Option<u64>,
 }
@@ -103,6 +105,7 @@ impl Raft {
             snapshot_waits: Vec::new(),
             ticks: 0,
             heard: BTreeMap::new(),
+            resends: ResendFilter::default(),
             welcomed: None,
         };
         raft.settle();
@@ -123,6 +126,7 @@ impl Raft {
             return;
         }
         self.ticks += 1;
+        self.resends.tick();
         // raft-rs stands at once when it is the only voter, and then expects its whole log to be durable.
         let wait = self.node.raft.state != StateRole::Leader && self.is_unpersisted();
         let timeout = self.config.snapshot_timeout_ticks;
@@ -168,6 +172,7 @@ impl Raft {
         }
         let from = m.from;
         self.heard.insert(from, self.ticks);
+        self.resends.on_received(&m);
         self.welcome_snapshot(&mut m);
         let message = eraft::message_to(m)?;
         let outcome = self.guarded(|node| node.step(message))?;
@@ -261,6 +266,7 @@ impl Raft {
 
     /// A message to this peer could not be sent.
     pub fn report_unreachable(&mut self, peer: PeerId) {
+        self.resends.on_unreachable(peer);
         let _ = self.guarded(|node| node.report_unreachable(peer));
         self.settle();
     }

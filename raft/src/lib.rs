@@ -28,6 +28,7 @@ mod pipeline;
 mod queries;
 mod ready;
 mod recovered;
+mod resend;
 mod status;
 mod tail;
 

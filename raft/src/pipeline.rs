@@ -152,6 +152,9 @@ impl Raft {
             self.collect(&mut rd);
             self.guarded(|node| node.advance_append_async(rd))?;
         }
+        for message in &mut now {
+            self.resends.on_send(message);
+        }
         self.hand_out(out, now, later, eraft_number)
     }
 

@@ -3,7 +3,8 @@
 //! ```text
 //! Dialling --connected--> Streaming --broken--> (told unreachable, short pause) --> Dialling
 //! ```
-//! A message that finds no connection or a full queue is lost; the replica and Raft repeat what matters.
+//! A message that finds no connection or a full queue is lost; the replica and Raft repeat what matters. They repeat a large
+//! message only once its loss is reported, as [`Input::PeerUnreachable`].
 //!
 //! Where masters listen is in the log. A master whose log lags behind a change of members does not know the new leader, and
 //! would never catch up if it could not answer it: so each says with its messages where it listens, and [`heard`] keeps that
@@ -182,6 +183,7 @@ impl Peers {
         };
         if link.queue.try_send(message).is_err() {
             debug!(master = %to, "a message was dropped: the queue is full");
+            self.inbox.offer(Message::Input(Input::PeerUnreachable(to)));
         }
     }
 }
@@ -339,7 +341,7 @@ impl Dialler {
         let address = self.listens.borrow().clone();
         async move {
             let total_bytes = data.len() as u64;
-            info!(master = %to, total_bytes, "sending a large message in chunks");
+            info!(master = %to, total_bytes, snapshot, answer = PeerMessage::is_answer(&data), "sending a large message in chunks");
             let chunks = std::iter::from_fn(move || {
                 let n = data.len().min(CHUNK_BYTES);
                 (n > 0).then(|| v1::SnapshotInstallChunk {
@@ -367,6 +369,8 @@ impl Dialler {
                 inbox
                     .send(Message::Input(Input::SnapshotSent { to, ok }))
                     .await;
+            } else if !ok {
+                inbox.send(Message::Input(Input::PeerUnreachable(to))).await;
             }
         }
     }

@@ -126,7 +126,8 @@ impl Client {
         let mut jobs = Vec::new();
         let mut request = v1::ListJobsRequest {
             finished,
-            page_size: 1000,
+            // A page must arrive within one try, also of large jobs on a busy machine.
+            page_size: 100,
             ..Default::default()
         };
         loop {

@@ -7,6 +7,8 @@
 //! ```
 //! A call is only ever answered by the master that its client spoke to. When leadership moves, every open call is routed
 //! anew: submissions carry a key, and the other calls say the same when repeated.
+//!
+//! Large calls and answers are sent again only after a reported loss: on a slow link, copies would keep the first from arriving.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -62,7 +64,10 @@ struct Forwarded {
     request: Request,
     client: u64,
     to: MasterId,
-    sent_ms: u64,
+    /// When it is sent again; never for a large call that is still in flight.
+    retry_ms: u64,
+    /// The link has failed since it was sent.
+    may_be_lost: bool,
     deadline_ms: u64,
 }
 
@@ -73,6 +78,8 @@ type ReadBatch = Vec<Waiter>;
 pub(super) struct Calls {
     parked: VecDeque<Waiter>,
     forwarded: BTreeMap<u64, Forwarded>,
+    /// Bulk calls of other masters that this leader has taken up, with their deadlines.
+    taken: BTreeMap<(MasterId, u64), u64>,
     next_id: u64,
     reads: ReadBatch,
     asked: BTreeMap<u64, ReadBatch>,
@@ -85,6 +92,8 @@ pub(super) struct Calls {
 const UPGRADE_PATIENCE_MS: u64 = 2_000;
 /// Confirmations under way at once; further reads share the next one.
 const MAX_CONFIRMATIONS: usize = 4;
+/// A forwarded call of this size may well be in flight when its retry is due.
+const LARGE_CALL_BYTES: usize = 256 << 10;
 
 impl Calls {
     /// Numbers begin at a place of this start's own: an answer to a call that an earlier start of this master passed on
@@ -103,6 +112,17 @@ impl Calls {
     /// Keeps a call until leadership moves.
     pub(super) fn park(&mut self, call: Waiter) {
         self.parked.push_back(call);
+    }
+
+    /// Calls and answers to this master may have been lost.
+    pub(super) fn on_unreachable(&mut self, peer: MasterId) {
+        self.taken.retain(|(from, _), _| *from != peer);
+        for call in self.forwarded.values_mut().filter(|call| call.to == peer) {
+            call.may_be_lost = true;
+            if call.retry_ms == u64::MAX {
+                call.retry_ms = 0;
+            }
+        }
     }
 
     fn id(&mut self) -> u64 {
@@ -174,7 +194,15 @@ impl Replica {
             deadline_ms: self.clock.steady_ms + self.config.call_timeout_ms,
         };
         if self.lead.is_some() {
-            self.route(call, out);
+            let is_repeat = is_bulk(&call.request)
+                && self
+                    .calls
+                    .taken
+                    .insert((from, id), call.deadline_ms)
+                    .is_some();
+            if !is_repeat {
+                self.route(call, out);
+            }
             return;
         }
         // Elected, but not serving yet: the sender has heard of it, and would ask again only much later. Any other
@@ -258,11 +286,27 @@ impl Replica {
                 request,
                 client,
                 to,
-                sent_ms: self.clock.steady_ms,
+                retry_ms: self.clock.steady_ms + self.config.forward_retry_ms,
+                may_be_lost: false,
                 deadline_ms,
             },
         );
     }
+}
+
+/// True if the request or its answer can take megabytes.
+fn is_bulk(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::ListJobs(_)
+            | Request::ListNodes
+            | Request::ListHoldings(_)
+            | Request::ListTeams
+            | Request::Overview(_)
+            | Request::GetConfig
+            | Request::ApplyConfig { .. }
+            | Request::SubmitWorkflow { .. }
+    )
 }
 
 /// The cluster version from which on every master reads all of a request; 0 for what [`is_released`] judges.
@@ -407,6 +451,7 @@ impl Replica {
     pub(super) fn reroute(&mut self, out: &mut Vec<Effect>) {
         let mut open: Vec<Waiter> = self.calls.parked.drain(..).collect();
         if self.lead.is_none() {
+            self.calls.taken.clear();
             open.extend(self.proposals.drain());
             open.append(&mut self.calls.reads);
             open.extend(
@@ -454,6 +499,7 @@ impl Replica {
             };
             call.origin.respond(response, out);
         }
+        self.calls.taken.retain(|_, deadline_ms| now < *deadline_ms);
         self.repeat_forwarded(now, out);
         self.expire_commands(now, out);
         self.expire_reads(now, out);
@@ -461,7 +507,7 @@ impl Replica {
 
     fn repeat_forwarded(&mut self, now: u64, out: &mut Vec<Effect>) {
         let retry = self.config.forward_retry_ms;
-        let stale = |f: &Forwarded| f.deadline_ms <= now || f.sent_ms + retry <= now;
+        let stale = |f: &Forwarded| f.deadline_ms <= now || f.retry_ms <= now;
         let due: Vec<u64> = self
             .calls
             .forwarded
@@ -482,12 +528,18 @@ impl Replica {
                     response,
                 });
             } else {
-                call.sent_ms = now;
                 let message = PeerMessage::Forward {
                     id,
                     layout: codec::layout(self.state.cluster_version),
                     request: call.request.clone(),
                 };
+                if !std::mem::take(&mut call.may_be_lost)
+                    && message.encode().len() >= LARGE_CALL_BYTES
+                {
+                    call.retry_ms = u64::MAX;
+                    continue;
+                }
+                call.retry_ms = now + retry;
                 let to = call.to;
                 out.push(Effect::SendPeer { to, message });
             }

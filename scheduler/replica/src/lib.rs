@@ -233,7 +233,10 @@ impl Replica {
             Input::Tick => self.on_tick(out),
             Input::WallClock { now_ms } => self.on_wall_clock(now_ms),
             Input::Peer { from, message } => self.on_peer(from, message, out),
-            Input::PeerUnreachable(peer) => self.raft.report_unreachable(peer.0),
+            Input::PeerUnreachable(peer) => {
+                self.raft.report_unreachable(peer.0);
+                self.calls.on_unreachable(peer);
+            }
             Input::SnapshotSent { to, ok } => self.raft.report_snapshot(to.0, ok),
             Input::Persisted(number) => {
                 self.disk.on_persisted(number);

@@ -71,6 +71,8 @@ pub(crate) struct Cluster {
     pub(crate) requests: Vec<(String, ProviderRequest)>,
     /// How many tasks agents hold that connect from now on.
     pub(crate) most_tasks: u32,
+    /// Carries the large messages between masters, if they take time.
+    pub(crate) slow_link: Option<crate::slow_links::SlowLink>,
 }
 
 impl Cluster {
@@ -107,6 +109,7 @@ impl Cluster {
             shown: Arc::default(),
             requests: Vec::new(),
             most_tasks: MAX_TASKS,
+            slow_link: None,
         };
         for (id, _) in &list {
             let bootstrap = Some(Bootstrap {
@@ -203,6 +206,9 @@ impl Cluster {
     pub(crate) fn run(&mut self, ms: u64) {
         for _ in 0..ms / 20 {
             self.now_ms += 20;
+            if let Some(link) = &mut self.slow_link {
+                self.inputs.extend(link.tick());
+            }
             let ids: Vec<_> = self.replicas.keys().copied().collect();
             for id in ids {
                 self.inputs.push_back((id, Input::Tick));
@@ -234,11 +240,7 @@ impl Cluster {
                     message: PeerMessage::Version { .. } | PeerMessage::Clock { .. },
                     ..
                 } if self.old.contains(&id) => {}
-                Effect::SendPeer { to, message } => {
-                    let message = PeerMessage::decode(message.encode()).unwrap();
-                    self.inputs
-                        .push_back((to, Input::Peer { from: id, message }));
-                }
+                Effect::SendPeer { to, message } => self.send_peer(id, to, &message),
                 Effect::SendAgent { session, directive } => {
                     self.directives.entry(session).or_default().push(directive);
                 }
@@ -283,6 +285,17 @@ impl Cluster {
                 Effect::Stopped(reason) => panic!("replica {id} stopped: {reason}"),
                 _ => {}
             }
+        }
+    }
+
+    fn send_peer(&mut self, from: MasterId, to: MasterId, message: &PeerMessage) {
+        let encoded = message.encode();
+        let bytes = encoded.len();
+        let message = PeerMessage::decode(encoded).unwrap();
+        let delivery = (to, Input::Peer { from, message });
+        match &mut self.slow_link {
+            Some(link) => self.inputs.extend(link.send(bytes, delivery)),
+            None => self.inputs.push_back(delivery),
         }
     }
 

@@ -33,6 +33,7 @@ mod restore;
 mod roles;
 mod scripted_agents;
 mod service;
+mod slow_links;
 mod speculation;
 mod start_timeout;
 mod teams;

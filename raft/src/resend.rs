@@ -1,0 +1,86 @@
+//! Keeps a leader from resending a large append while its first copy is in flight.
+//!
+//! raft-rs answers each heartbeat response of a lagging follower with an append. An empty one overtakes the large one and is
+//! rejected, and from then on every heartbeat brings a whole copy. The copies share the link, so on a slow one none arrives.
+//! Here a copy becomes an empty append after the entries in flight, which the follower accepts once it has them.
+
+use std::collections::BTreeMap;
+
+use crate::{Message, MessageKind, PeerId};
+
+/// Smaller appends are cheaper to repeat than to wait for.
+const LARGE_BYTES: usize = 64 << 10;
+/// An append that is slower than this counts as lost: 200 KiB/s with the default tick. The shell reports most losses sooner.
+const MIN_BYTES_PER_TICK: usize = 4 << 10;
+
+struct Append {
+    term: u64,
+    /// Index of the entry before its first.
+    previous: u64,
+    last_index: u64,
+    last_term: u64,
+    ticks_left: usize,
+}
+
+/// The oldest unanswered large append to each follower.
+#[derive(Default)]
+pub(crate) struct ResendFilter(BTreeMap<PeerId, Append>);
+
+impl ResendFilter {
+    pub(crate) fn tick(&mut self) {
+        self.0.retain(|_, append| {
+            append.ticks_left -= 1;
+            append.ticks_left > 0
+        });
+    }
+
+    pub(crate) fn on_unreachable(&mut self, peer: PeerId) {
+        self.0.remove(&peer);
+    }
+
+    pub(crate) fn on_received(&mut self, message: &Message) {
+        let is_answered = |append: &Append| match message.reject {
+            _ if message.term != append.term => false,
+            true => message.index == append.previous || message.reject_hint < append.previous,
+            false => message.index >= append.last_index,
+        };
+        if message.kind() == MessageKind::AppendResponse
+            && self.0.get(&message.from).is_some_and(is_answered)
+        {
+            self.0.remove(&message.from);
+        }
+    }
+
+    /// Empties an outgoing append that repeats one in flight.
+    pub(crate) fn on_send(&mut self, message: &mut Message) {
+        let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
+            return;
+        };
+        // raft-rs batches entries into an empty append for any other index, and the follower would refuse that without an answer.
+        if first.index != message.index + 1 {
+            return message.entries.clear();
+        }
+        let earlier = self
+            .0
+            .get(&message.to)
+            .filter(|append| append.term == message.term && append.previous <= message.index);
+        if let Some(append) = earlier {
+            if message.index < append.last_index {
+                (message.index, message.log_term) = (append.last_index, append.last_term);
+                message.entries.clear();
+            }
+            return;
+        }
+        let bytes: usize = message.entries.iter().map(|entry| entry.data.len()).sum();
+        if bytes >= LARGE_BYTES {
+            let append = Append {
+                term: message.term,
+                previous: message.index,
+                last_index: last.index,
+                last_term: last.term,
+                ticks_left: bytes / MIN_BYTES_PER_TICK,
+            };
+            self.0.insert(message.to, append);
+        }
+    }
+}
