@@ -89,7 +89,7 @@ pub(crate) enum Operation {
         /// Where it is.
         info: MasterInfo,
         /// In whose place.
-        replaces: MasterId,
+        replaces: Option<MasterId>,
     },
     /// Remove a master.
     Remove {

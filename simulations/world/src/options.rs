@@ -54,11 +54,19 @@ pub enum FaultKind {
     QueueRules,
     /// The clock of one master, or of all, is set wrong by up to a day, and later right.
     WrongClock,
+    /// A master is added, or the leader is removed.
+    MastersResized,
+    /// A node pool gets another target size. Its provider fails at times, and some instances never boot.
+    PoolResized,
+    /// The leader dies or hands over just after a step of a membership change, launch, termination or eviction.
+    OperationInterrupted,
+    /// All masters are lost, and new ones start from an earlier backup.
+    BackupRestored,
 }
 
 impl FaultKind {
     /// All kinds.
-    pub const ALL: [FaultKind; 22] = [
+    pub const ALL: [FaultKind; 26] = [
         FaultKind::MasterCrash,
         FaultKind::LeaderCrash,
         FaultKind::MasterUpgrade,
@@ -81,6 +89,10 @@ impl FaultKind {
         FaultKind::OperatorFence,
         FaultKind::QueueRules,
         FaultKind::WrongClock,
+        FaultKind::MastersResized,
+        FaultKind::PoolResized,
+        FaultKind::OperationInterrupted,
+        FaultKind::BackupRestored,
     ];
 
     /// Stable name, for tables and scripts.
@@ -108,6 +120,10 @@ impl FaultKind {
             FaultKind::OperatorFence => "operator_fence",
             FaultKind::QueueRules => "queue_rules",
             FaultKind::WrongClock => "wrong_clock",
+            FaultKind::MastersResized => "masters_resized",
+            FaultKind::PoolResized => "pool_resized",
+            FaultKind::OperationInterrupted => "operation_interrupted",
+            FaultKind::BackupRestored => "backup_restored",
         }
     }
 }
@@ -231,6 +247,16 @@ impl Options {
                 .faults
                 .push((FaultKind::WrongClock, pace(&mut dice)));
         }
+        for (kind, per_mille, pace_ms) in [
+            (FaultKind::MastersResized, 150, 15_000),
+            (FaultKind::PoolResized, 150, 8_000),
+            (FaultKind::OperationInterrupted, 500, 3_000),
+            (FaultKind::BackupRestored, 300, 8_000),
+        ] {
+            if !calm && dice.chance(per_mille) {
+                options.faults.push((kind, pace_ms));
+            }
+        }
         options
     }
 }
@@ -302,7 +328,7 @@ fn faults(dice: &mut Dice, masters: usize) -> Vec<(FaultKind, u64)> {
     ];
     let mut chosen = Vec::new();
     for kind in FaultKind::ALL {
-        if kind == FaultKind::WrongClock || masters == 1 && lonely.contains(&kind) {
+        if kind >= FaultKind::WrongClock || masters == 1 && lonely.contains(&kind) {
             continue;
         }
         if dice.chance(350) {

@@ -178,7 +178,7 @@ pub(crate) fn draw_node(number: usize, dice: &mut Dice) -> NodeSpec {
     machine(number, gpus, model, ports)
 }
 
-fn machine(number: usize, gpus: usize, model: &str, ports: u16) -> NodeSpec {
+pub(crate) fn machine(number: usize, gpus: usize, model: &str, ports: u16) -> NodeSpec {
     let gpu = |index| GpuInfo {
         uuid: format!("GPU-{number}-{index}"),
         model: model.to_owned(),
@@ -204,7 +204,7 @@ fn machine(number: usize, gpus: usize, model: &str, ports: u16) -> NodeSpec {
 }
 
 /// A gang that saves, and needs all its workers at once.
-fn large_job(number: usize, workers: u32, milligpu: u32) -> PlannedJob {
+pub(crate) fn large_job(number: usize, workers: u32, milligpu: u32) -> PlannedJob {
     let group = GroupSpec {
         name: "worker".to_owned(),
         command: vec!["simulated".into(), number.to_string()],

@@ -129,7 +129,7 @@ impl Copies {
 /// True if the state wants this task, or is still waiting for its end. An evicted one may go on until it has saved, for as
 /// long as its leaders give it; that evictions end is what a healed cluster's progress depends on.
 fn is_current(state: &State, key: TaskKey) -> bool {
-    if key.job.0 >= state.next_job {
+    if key.job.0 >= state.next_job || super::tombstones::is_running_orphan(state, key) {
         return true;
     }
     let attempt = state.job(key.job).and_then(|job| job.attempt.as_ref());

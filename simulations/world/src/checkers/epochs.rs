@@ -15,6 +15,8 @@ const PROMISE: &str = "epochs only grow and a finished job stays finished";
 pub(crate) struct Epochs {
     newest: BTreeMap<JobId, Epoch>,
     over: BTreeMap<JobId, Epoch>,
+    /// The epochs that a restore has skipped.
+    floor: u32,
     time_ms: u64,
     next_event: u64,
     finished: u64,
@@ -39,6 +41,7 @@ impl Epochs {
                 self.finished, state.finished
             )
         })?;
+        self.floor = state.epoch_floor;
         self.time_ms = state.time_ms;
         self.finished = state.finished;
         for (id, job) in &state.jobs {
@@ -82,7 +85,14 @@ impl Epochs {
     pub(crate) fn restarts(&self) -> u64 {
         self.newest
             .values()
-            .map(|epoch| u64::from(epoch.0.saturating_sub(1)))
+            .map(|epoch| {
+                u64::from(
+                    epoch
+                        .0
+                        .checked_sub(self.floor + 1)
+                        .unwrap_or(epoch.0.saturating_sub(1)),
+                )
+            })
             .sum()
     }
 }

@@ -1,6 +1,6 @@
 //! A job's end is what its processes did, is counted once, and is the same in every master's history.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::FinishedJob;
 use berth_types::{AttemptEnd, Epoch, JobId, Outcome, PastAttempt, Rank, TaskKey};
@@ -17,6 +17,8 @@ const PROMISE: &str = "a job's end is what its processes did, counted once";
 pub(crate) struct Finished {
     by_seq: BTreeMap<u64, (JobId, Outcome)>,
     by_job: BTreeMap<JobId, FinishedJob>,
+    /// Jobs that end as the tasks that were found after a restore, which may not be all.
+    pub(crate) orphaned: BTreeSet<JobId>,
 }
 
 impl Finished {
@@ -34,6 +36,7 @@ impl Finished {
             });
         }
         if done.outcome == Outcome::Completed
+            && !self.orphaned.contains(&id)
             && done.job.array.is_none()
             && done.job.service.is_none()
             && done.job.spec.pods.is_none()
@@ -42,6 +45,12 @@ impl Finished {
         }
         self.by_job.insert(id, done.clone());
         Ok(())
+    }
+
+    /// Keeps the history up to this sequence number.
+    pub(crate) fn rewind(&mut self, through: u64) {
+        self.by_seq.retain(|seq, _| *seq <= through);
+        self.by_job.retain(|_, done| done.seq <= through);
     }
 
     /// A job's end, if it has ended.
@@ -61,7 +70,9 @@ impl Finished {
         cancel_asked: impl Fn(JobId) -> bool,
     ) -> Checked {
         for done in self.by_job.values() {
-            let Some(plan) = plan_of(done) else { continue };
+            let Some(plan) = plan_of(done).filter(|_| !self.orphaned.contains(&done.job.id)) else {
+                continue;
+            };
             let array = done.job.element.map(|element| element.array);
             let asked = cancel_asked(done.job.id) || array.is_some_and(&cancel_asked);
             let kept = match done.job.array.is_some() {

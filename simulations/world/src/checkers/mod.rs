@@ -70,7 +70,19 @@ impl Checkers {
         self.epochs.on_newest(state)?;
         self.exits.on_newest(state)?;
         self.order.on_newest(state)?;
+        self.finished.orphaned.extend(state.restored.orphans.keys());
         gangs::check(state)
+    }
+
+    /// Forgets what happened after this backup.
+    pub(crate) fn rewind(&mut self, backup: &State) {
+        self.submissions.rewind(backup);
+        self.finished.rewind(backup.finished);
+        self.events = events::Events::default();
+        self.epochs = epochs::Epochs::default();
+        self.exits = exits::Exits::default();
+        self.generations = generations::Generations::default();
+        self.workflows = workflows::Workflows::default();
     }
 
     /// A process was started on machine `number`.

@@ -50,6 +50,14 @@ impl Submissions {
         })
     }
 
+    /// Only the jobs of the backup must survive a restore, and they may have gone back.
+    pub(crate) fn rewind(&mut self, backup: &berth_state::State) {
+        self.jobs.retain(|job, _| backup.was_issued(*job));
+        for known in self.jobs.values_mut() {
+            known.floor = Floor::default();
+        }
+    }
+
     /// What is known of a job now; a read that begins now must show at least this.
     pub(crate) fn floor(&self, job: JobId) -> Floor {
         self.jobs.get(&job).map(|k| k.floor).unwrap_or_default()

@@ -53,9 +53,19 @@ impl Tombstones {
     }
 }
 
+/// True for a task from after a backup, unless the restored cluster has decided to stop it.
+pub(super) fn is_running_orphan(state: &State, key: TaskKey) -> bool {
+    state.may_be_orphan(key.job, key.epoch)
+        && state
+            .restored
+            .orphans
+            .get(&key.job)
+            .is_none_or(|orphan| !orphan.stops)
+}
+
 /// True if the state wants this task to run on this node, or does not know its job.
 fn wants(state: &State, node: Option<NodeId>, key: TaskKey) -> bool {
-    if key.job.0 >= state.next_job {
+    if key.job.0 >= state.next_job || is_running_orphan(state, key) {
         return true;
     }
     let Some(job) = state.job(key.job) else {

@@ -33,6 +33,9 @@ impl World<'_> {
     }
 
     pub(crate) fn on_machine_starts(&mut self, number: usize) {
+        if !self.can_boot(number) {
+            return;
+        }
         // Whoever vouches for that keeps it off.
         if !self.machines[number].power && self.is_being_fenced(number) {
             return self.calendar.after(500, Event::MachineStarts(number));

@@ -162,7 +162,7 @@ impl World<'_> {
         (Purpose::ReuseKey, Request::Submit { key, spec })
     }
 
-    fn call(&mut self, number: usize, purpose: Purpose, request: Request) {
+    pub(super) fn call(&mut self, number: usize, purpose: Purpose, request: Request) {
         let dies = matches!(purpose, Purpose::SubmitWorkflow(ref sent) if sent.dies);
         self.clients[number].call = Some(Call {
             number: 0,
@@ -416,11 +416,7 @@ fn request_of(operation: &Operation) -> Request {
             order: HealthOrder::Return,
         },
         Operation::Fence { name, .. } => Request::FenceNode { name },
-        Operation::Add { id, info, replaces } => Request::AddMaster {
-            id,
-            info,
-            replaces: Some(replaces),
-        },
+        Operation::Add { id, info, replaces } => Request::AddMaster { id, info, replaces },
         Operation::Remove { id } => Request::RemoveMaster { id },
         Operation::Cancel { job } => Request::Cancel {
             job,

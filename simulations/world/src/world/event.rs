@@ -215,6 +215,8 @@ pub(crate) enum Event {
     },
     /// A fault that lasts is over.
     Relief(Relief),
+    /// The leader loses its office in the middle of an operation.
+    LeaderInterrupted,
     /// Steps, their callers and their connections move on.
     Steps,
     /// Checks and sweeps.

@@ -6,7 +6,7 @@
 use berth_state::codec::encode_state;
 use berth_types::{JobId, JobState};
 
-use super::{Event, LOOK_MS, World};
+use super::{Event, LOOK_MS, World, pool};
 use crate::checkers::copies::{Contact, Copies, RECONCILE_MS, RECONCILE_UNDER_FAULTS_MS};
 use crate::checkers::{invariants, leaks};
 use crate::chronicle::Actor;
@@ -52,7 +52,9 @@ impl World<'_> {
         self.calendar.after(LOOK_MS, Event::Look);
         self.look_at_streams();
         self.look_at_copies();
-        self.watch_replacement();
+        self.watch_member_change();
+        self.watch_pool();
+        self.watch_restore();
         self.look_at_strangers();
         let verdict = self.look_at_pods();
         self.judge(verdict);
@@ -188,7 +190,8 @@ impl World<'_> {
         if quiet
             && self.pods.are_done()
             && self.steps.are_done()
-            && self.replacing.is_none()
+            && self.member_change.is_none()
+            && self.is_pool_settled()
             && self.all_agree()
             && self.all_forgotten()
         {
@@ -204,7 +207,7 @@ impl World<'_> {
         let away: Vec<usize> = self
             .machines
             .iter()
-            .filter(|m| !contact(m.session))
+            .filter(|m| !contact(m.session) && !pool::is_member(&m.spec.name))
             .map(|m| m.number)
             .collect();
         let lost: Vec<String> = self
@@ -212,7 +215,7 @@ impl World<'_> {
             .1
             .nodes
             .values()
-            .filter(|n| n.lost)
+            .filter(|n| n.lost && !pool::is_member(n.name()))
             .map(|n| n.spec.name.clone())
             .collect();
         let is_kept_off =
@@ -249,10 +252,12 @@ impl World<'_> {
         let mut kubelets = state.nodes.values().flat_map(|node| &node.kubelet);
         let is_backing_off =
             !state.pods.is_empty() && kubelets.any(|kubelet| !kubelet.rejection.is_empty());
+        // The pool has a deadline of its own.
+        let awaits_pool = !self.is_pool_settled();
         let Some(healing) = self.healing.as_mut() else {
             return;
         };
-        if mark != healing.mark || is_backing_off {
+        if mark != healing.mark || is_backing_off || awaits_pool {
             healing.mark = mark;
             healing.moved_ms = now;
         }
@@ -273,7 +278,12 @@ impl World<'_> {
         if !self.clients[operator].is_idle() {
             return;
         }
-        let draining = self.newest.1.nodes.values().find(|n| n.drain.is_some());
+        let draining = self
+            .newest
+            .1
+            .nodes
+            .values()
+            .find(|n| n.drain.is_some() && !pool::is_member(n.name()));
         if let Some(name) = draining.map(|node| node.spec.name.clone()) {
             self.operate(Operation::Drain {
                 name,
@@ -294,7 +304,11 @@ impl World<'_> {
             let gpus = health.gpus.iter().map(|(gpu, record)| (Some(*gpu), record));
             let mut records = std::iter::once((None, &health.machine)).chain(gpus);
             let (gpu, _) = records.find(|(_, record)| !record.stage.is_usable())?;
-            Some((state.nodes.get(node)?.spec.name.clone(), gpu))
+            let node = state
+                .nodes
+                .get(node)
+                .filter(|node| !(node.lost && pool::is_member(node.name())))?;
+            Some((node.spec.name.clone(), gpu))
         });
         if let Some((name, gpu)) = out {
             self.operate(Operation::Return { name, gpu });
@@ -363,7 +377,7 @@ impl World<'_> {
             }
         }
         left.extend(self.pods.left());
-        left.push(format!("replacing {:?}", self.replacing));
+        left.push(format!("changing {:?}", self.member_change));
         left.join("; ")
     }
 
@@ -380,6 +394,7 @@ impl World<'_> {
             .filter(|job| {
                 let plan = self.planned(&job.spec.name);
                 job.service.is_some()
+                    || job.is_orphaned()
                     || plan.is_some_and(|p| {
                         let forever =
                             p.behaviour.ending == Ending::Never && p.spec.time_limit_ms == 0;

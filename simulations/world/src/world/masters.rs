@@ -167,7 +167,9 @@ impl World<'_> {
         let verdict = self.checkers.prefix.on_applied(host, before, applied);
         let newest = applied > self.newest.0;
         if newest {
-            self.newest = (applied, replica.state().clone());
+            let (_, before) =
+                std::mem::replace(&mut self.newest, (applied, replica.state().clone()));
+            self.watch_operations(&before);
         }
         self.judge(verdict);
         if newest {
@@ -241,8 +243,7 @@ impl World<'_> {
                 host.history_gap = missing_history(host, through);
                 self.calendar.after(20, Event::HistoryFetch(at));
             }
-            // This world has no pools.
-            Effect::Provide { .. } => {}
+            Effect::Provide { node, wanted, .. } => self.call_provider(at, node, wanted),
             Effect::Publish(_) if self.hosts[number].realm == Realm::Impostor => {}
             Effect::Publish(events) => {
                 let verdict = self.checkers.events.on_published(&events);
@@ -324,7 +325,7 @@ impl World<'_> {
             self.calendar.after(rates.latency_max_ms + 100, event);
             return;
         }
-        let plan = if !calm && dice.chance(rates.garbage_per_mille) {
+        let mut plan = if !calm && dice.chance(rates.garbage_per_mille) {
             berth_planner::decide(&mut Garbage, view, &limits)
         } else {
             let host = &mut self.hosts[host.host];
@@ -344,6 +345,7 @@ impl World<'_> {
                 .map_err(|what| Violation::new("every plan keeps the scheduling guarantees", what)),
         );
         let delay = self.fates.master.between(0, rates.latency_max_ms);
+        self.set_pool_target(&mut plan);
         let plan = Some(Box::new(plan));
         self.calendar
             .after(delay, Event::PolicyAnswers { host, round, plan });

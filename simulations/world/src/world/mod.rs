@@ -7,6 +7,7 @@
 //!                     contact.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
 //!                     services.rs (services and their gateway), messages.rs (messages and figures), pods.rs (bridges)
 //!                     steps.rs (steps in running jobs)
+//!                     operations.rs (changes of masters, interruptions)   pool.rs (a provider)   restore.rs (backups)
 //! ```
 
 pub(crate) mod agents;
@@ -19,10 +20,15 @@ mod keepers;
 mod masters;
 mod messages;
 mod nemesis;
+mod operations;
 mod peers;
 mod pods;
+mod pool;
+#[cfg(test)]
+mod recovery;
 mod replay;
 pub(crate) mod resizing;
+mod restore;
 mod roles;
 mod services;
 mod setup;
@@ -109,8 +115,12 @@ pub(crate) struct World<'p> {
     passed_probes: std::collections::BTreeSet<(berth_types::JobId, berth_types::Epoch)>,
     /// Nodes that faults have drained.
     pub(crate) drained: BTreeSet<String>,
-    /// A master that is being replaced, if one is.
-    pub(crate) replacing: Option<nemesis::Replacing>,
+    /// The change of masters that is in progress.
+    member_change: Option<operations::MemberChange>,
+    /// One of the next steps of an operation costs the leader its office.
+    interrupts: bool,
+    pool: pool::Pool,
+    restore: restore::Restore,
     /// Index by which the newest change of members was applied.
     pub(crate) members_changed: u64,
     /// Phase 2, once it has begun.
@@ -232,6 +242,7 @@ impl World<'_> {
             Event::CallTimesOut(caller) => self.on_call_times_out(caller),
             Event::Strike { kind, pace_ms } => self.on_strike(kind, pace_ms),
             Event::Relief(relief) => self.on_relief(relief),
+            Event::LeaderInterrupted => self.interrupt_leader(),
             Event::Steps => self.on_steps(),
             Event::Look => self.on_look(),
         }

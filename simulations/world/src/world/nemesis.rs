@@ -16,20 +16,6 @@ use crate::options::FaultKind;
 use crate::report::Violation;
 use crate::workload;
 
-/// The operator removes the old master by hand if the leader has not done so by then.
-const REMOVE_AFTER_MS: u64 = 4_000;
-
-/// A master that is being replaced.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Replacing {
-    /// Host of the one that goes.
-    pub(crate) old: usize,
-    /// Host of the one that comes.
-    pub(crate) new: usize,
-    /// Since when the new one votes beside the old one.
-    pub(crate) votes_since_ms: Option<u64>,
-}
-
 impl World<'_> {
     pub(crate) fn on_strike(&mut self, kind: FaultKind, pace_ms: u64) {
         if self.healing.is_some() {
@@ -44,7 +30,7 @@ impl World<'_> {
     }
 
     /// Hosts of the real cluster that are part of it.
-    fn members(&self) -> Vec<usize> {
+    pub(super) fn members(&self) -> Vec<usize> {
         let real = |h: &&Host| h.realm == Realm::Real && !h.removed;
         self.hosts.iter().filter(real).map(|h| h.number).collect()
     }
@@ -56,10 +42,9 @@ impl World<'_> {
         let long = self.fates.fault.between(200, 12_000);
         match (kind, host) {
             (FaultKind::MasterCrash, Some(host)) => self.strike_master(host, long),
-            (FaultKind::LeaderCrash, _) => {
-                let leader = members.into_iter().find(|h| self.hosts[*h].leads.is_some());
-                leader.is_some_and(|host| self.strike_master(host, long))
-            }
+            (FaultKind::LeaderCrash, _) => self
+                .leader()
+                .is_some_and(|host| self.strike_master(host, long)),
             (FaultKind::MasterUpgrade, Some(host)) => self.upgrade_master(host),
             (FaultKind::KeeperLoss, _) => self.lose_keeper(machine),
             (FaultKind::GpuLoss, _) => {
@@ -67,8 +52,7 @@ impl World<'_> {
                 self.change_gpus(machine, lost) && self.relieve(long, Relief::GpusReturn(machine))
             }
             (FaultKind::DiskError, Some(host)) => {
-                let reason = "injected".to_owned();
-                self.step_master(host, Input::PersistFailed(reason));
+                self.step_master(host, Input::PersistFailed("injected".to_owned()));
                 true
             }
             (FaultKind::DiskCrawl, Some(host)) => {
@@ -104,19 +88,25 @@ impl World<'_> {
             }
             (FaultKind::MachineCutPartly, _) => self.cut_partly(machine, &members, long),
             (FaultKind::StreamReset, _) => self.reset_stream(machine),
-            (FaultKind::Storm, _) => {
-                let loss = self.fates.fault.between(100, 600);
-                self.network.storm_per_mille = u32::try_from(loss).unwrap_or(0);
-                self.relieve(long, Relief::Calm)
-            }
+            (FaultKind::Storm, _) => self.begin_storm(long),
             (FaultKind::Drain, _) => self.strike_drain(machine, long),
             (FaultKind::MasterReplaced, Some(host)) => self.replace_master(host),
             (FaultKind::Impostor, _) => self.add_impostor(long),
             (FaultKind::OperatorFence, _) => self.fence_dead_machine(),
             (FaultKind::QueueRules, _) => self.change_rules(),
             (FaultKind::WrongClock, Some(host)) => self.set_clocks_wrong(host, &members, long),
+            (FaultKind::MastersResized, Some(_)) => self.resize_masters(),
+            (FaultKind::PoolResized, _) => self.resize_pool(),
+            (FaultKind::OperationInterrupted, _) => self.arm_interruption(),
+            (FaultKind::BackupRestored, _) => self.back_up_or_lose_masters(),
             (_, None) => false,
         }
+    }
+
+    fn begin_storm(&mut self, long: u64) -> bool {
+        let loss = self.fates.fault.between(100, 600);
+        self.network.storm_per_mille = u32::try_from(loss).unwrap_or(0);
+        self.relieve(long, Relief::Calm)
     }
 
     fn set_clocks_wrong(&mut self, host: usize, members: &[usize], long: u64) -> bool {
@@ -195,7 +185,7 @@ impl World<'_> {
     }
 
     /// A planned stop: the leader hands over first.
-    fn upgrade_master(&mut self, number: usize) -> bool {
+    pub(super) fn upgrade_master(&mut self, number: usize) -> bool {
         let host = self.boot_of(number);
         let Some(replica) = self.hosts[number].replica.as_mut() else {
             return false;
@@ -226,12 +216,12 @@ impl World<'_> {
         true
     }
 
-    fn cut_both(&mut self, one: Place, other: Place) {
+    pub(super) fn cut_both(&mut self, one: Place, other: Place) {
         self.network.cut(one, other);
         self.network.cut(other, one);
     }
 
-    fn isolate_master(&mut self, host: usize) {
+    pub(super) fn isolate_master(&mut self, host: usize) {
         let here = Place::Master(host);
         for other in 0..self.hosts.len() {
             self.cut_both(here, Place::Master(other));
@@ -277,7 +267,10 @@ impl World<'_> {
 
     fn strike_drain(&mut self, machine: usize, long: u64) -> bool {
         let name = self.machines[machine].spec.name.clone();
-        if self.newest.1.node_named(&name).is_none() || self.drained.contains(&name) {
+        if self.newest.1.node_named(&name).is_none()
+            || self.drained.contains(&name)
+            || super::pool::is_member(&name)
+        {
             return false;
         }
         self.drained.insert(name.clone());
@@ -294,51 +287,6 @@ impl World<'_> {
     pub(crate) fn operate(&mut self, operation: Operation) {
         let operator = self.operator();
         self.clients[operator].operations.push_back(operation);
-    }
-
-    fn replace_master(&mut self, old: usize) -> bool {
-        let serving = self.newest.1.cluster_id != 0;
-        if self.replacing.is_some() || !serving {
-            return false;
-        }
-        if !self.newest.1.masters.contains_key(&self.hosts[old].id) {
-            return false;
-        }
-        let new = self.add_host(Realm::Real, None);
-        let peers = self.newest.1.masters.iter();
-        self.hosts[new].peers = peers.map(|(id, info)| (*id, info.clone())).collect();
-        self.replacing = Some(Replacing {
-            old,
-            new,
-            votes_since_ms: None,
-        });
-        self.note(
-            Actor::World,
-            "host {} replaces host {}",
-            [new as u64, old as u64, 0, 0],
-        );
-        if self.fates.fault.chance(400) && self.members_are_settled(old) {
-            // Its disk is gone for good: that is why it is replaced.
-            self.crash_master(old);
-            self.hosts[old].removed = true;
-        }
-        self.calendar.after(100, Event::MasterStarts(new));
-        self.operate(Operation::Add {
-            id: master_id(new),
-            info: Host::address(new),
-            replaces: master_id(old),
-        });
-        true
-    }
-
-    /// True if every master but `old` knows from its own disk that the newest change of members is committed: before
-    /// that, whoever destroys one for good may take the majority away.
-    fn members_are_settled(&self, old: usize) -> bool {
-        let settled = |host: usize| self.hosts[host].disk.durable_commit() >= self.members_changed;
-        self.members()
-            .into_iter()
-            .filter(|host| *host != old && self.replacing.is_none_or(|r| r.new != *host))
-            .all(settled)
     }
 
     fn add_impostor(&mut self, long: u64) -> bool {
@@ -463,36 +411,5 @@ impl World<'_> {
         Violation::unless(kept, "calls get the answer that they deserve", || {
             format!("{operation:?} was answered {answer:?}")
         })
-    }
-
-    /// The operator watches a replacement: the leader removes the old master once the new one votes; after a failover
-    /// just then, the operator does.
-    pub(crate) fn watch_replacement(&mut self) {
-        let (now, Some(mut replacing)) = (self.now(), self.replacing) else {
-            return;
-        };
-        let serves = |h: &&Host| h.realm == Realm::Real && h.leads.is_some();
-        let leader = self.hosts.iter().find(serves);
-        let Some(status) = leader.and_then(|h| h.replica.as_ref()).map(|r| r.status()) else {
-            return;
-        };
-        let voters = &status.membership.voters;
-        let (old, new) = (master_id(replacing.old), master_id(replacing.new));
-        if !voters.contains(&new.0) {
-            return;
-        }
-        if !status.membership.contains(old.0) {
-            self.crash_master(replacing.old);
-            self.hosts[replacing.old].removed = true;
-            self.replacing = None;
-            self.members_changed = self.newest.0;
-            return;
-        }
-        let since = *replacing.votes_since_ms.get_or_insert(now);
-        if since + REMOVE_AFTER_MS <= now {
-            self.operate(Operation::Remove { id: old });
-            replacing.votes_since_ms = Some(now);
-        }
-        self.replacing = Some(replacing);
     }
 }

@@ -208,7 +208,7 @@ fn planned(number: usize, job: &TraceJob, stops_within_ms: u64) -> Result<Planne
     })
 }
 
-fn options(seed: u64, masters: usize, latency: &Latency) -> Options {
+pub(super) fn options(seed: u64, masters: usize, latency: &Latency) -> Options {
     Options {
         seed,
         masters,

@@ -48,6 +48,7 @@ impl<'p> World<'p> {
         world.add_sender();
         world.add_pods();
         world.add_steps();
+        world.add_pool();
         world.change_teams(true);
         for (kind, pace_ms) in world.options.faults.clone() {
             let first = world.fates.fault.between(1_000, 2 * pace_ms);
@@ -91,7 +92,10 @@ impl<'p> World<'p> {
             passed_probes: Default::default(),
             newest: (0, State::new()),
             drained: BTreeSet::new(),
-            replacing: None,
+            member_change: None,
+            interrupts: false,
+            pool: Default::default(),
+            restore: Default::default(),
             members_changed: 0,
             healing: None,
             replay: None,
@@ -161,7 +165,7 @@ impl<'p> World<'p> {
         number
     }
 
-    fn add_machines(&mut self, nodes: Vec<NodeSpec>, plan: &mut Dice) {
+    pub(super) fn add_machines(&mut self, nodes: Vec<NodeSpec>, plan: &mut Dice) {
         for (number, spec) in nodes.into_iter().enumerate() {
             let skew = plan.between(0, self.options.skew_ms);
             let incarnation = self.fates.machine.bits() | 1;

@@ -1,0 +1,125 @@
+//! Disaster recovery: all masters are lost, and new ones start from a backup while tasks run on.
+//!
+//! Clients and checkers forget what the backup lacks. The models of gateways, bridges, steps, notifications and the pool cannot,
+//! so seeds that have one restore nothing.
+
+use berth_raft::{Membership, Recovered, Snapshot, SnapshotMeta};
+use berth_state::codec::encode_state;
+use berth_state::{DEFAULT_BUMP, State};
+
+use super::setup::master_id;
+use super::{Event, World};
+use crate::chronicle::Actor;
+use crate::disk::Disk;
+use crate::host::{Host, Realm};
+
+/// Nothing that the old masters sent is in flight after this.
+const OUTAGE_MS: u64 = 3_500;
+/// Above all terms of the old cluster, as `berth restore` makes it.
+const TERM: u64 = 1_000;
+
+#[derive(Default)]
+pub(super) struct Restore {
+    backup: Option<State>,
+    /// When the new masters start. Stays set, since a run has one restore at most.
+    due_ms: Option<u64>,
+}
+
+impl World<'_> {
+    /// The first strike takes a backup, and the second one destroys the masters.
+    pub(super) fn back_up_or_lose_masters(&mut self) -> bool {
+        let has_other_models =
+            self.clients.len() > self.operator() + 1 || !self.replica_config.pools.is_empty();
+        let due_ms = self.now() + OUTAGE_MS;
+        if has_other_models || self.restore.due_ms.is_some() || due_ms >= self.options.safety_ms {
+            return false;
+        }
+        if self.restore.backup.is_none() {
+            // A restored cluster waits only for the nodes that are in service in its backup.
+            let state = &self.newest.1;
+            let awaited = state
+                .nodes
+                .values()
+                .filter(|node| !node.lost && node.drain.is_none());
+            if awaited.count() == self.machines.len() {
+                self.restore.backup = Some(state.clone());
+                self.note(Actor::World, "takes a backup", [0; 4]);
+            }
+            return false;
+        }
+        for host in self.members() {
+            self.destroy_master(host);
+        }
+        self.member_change = None;
+        self.restore.due_ms = Some(due_ms);
+        true
+    }
+
+    pub(super) fn watch_restore(&mut self) {
+        let is_due = self
+            .restore
+            .due_ms
+            .is_some_and(|due_ms| due_ms <= self.now());
+        let Some(mut state) = self.restore.backup.take_if(|_| is_due) else {
+            return;
+        };
+        self.note(Actor::World, "restores the backup", [0; 4]);
+        self.rewind(&state);
+        let hosts =
+            Vec::from_iter((0..self.options.masters).map(|_| self.add_host(Realm::Real, None)));
+        state.masters = hosts
+            .iter()
+            .map(|host| (master_id(*host), Host::address(*host)))
+            .collect();
+        state.restore(DEFAULT_BUMP);
+        let index = self.newest.0 + 1;
+        let membership = Membership::of_voters(state.masters.keys().map(|id| id.0));
+        let meta = SnapshotMeta {
+            index,
+            term: TERM,
+            membership: membership.clone(),
+        };
+        let snapshot = Some(Snapshot {
+            meta,
+            data: encode_state(&state),
+        });
+        let mut recovered = Recovered {
+            snapshot,
+            membership,
+            ..Recovered::default()
+        };
+        (recovered.hard_state.term, recovered.hard_state.commit) = (TERM, index);
+        for host in &hosts {
+            let mut disk = Disk::new(recovered.clone(), self.options.disk);
+            disk.append_history(
+                self.checkers.finished.all().cloned().collect(),
+                &mut self.fates.disk,
+            );
+            disk.flushed(&mut self.fates.disk);
+            self.hosts[*host].disk = disk;
+            self.calendar.after(10, Event::MasterStarts(*host));
+        }
+        for machine in &mut self.machines {
+            machine.configured.clone_from(&hosts);
+            machine.look_up_masters();
+        }
+        self.newest = (index, state);
+    }
+
+    fn rewind(&mut self, backup: &State) {
+        self.checkers.rewind(backup);
+        for (number, client) in self.clients.iter_mut().enumerate() {
+            client.jobs.retain(|job| backup.was_issued(*job));
+            client.operations.clear();
+            if client.call.take().is_some() {
+                self.calendar.after(1, Event::ClientActs(number));
+            }
+        }
+        // A task that ended after the backup may run again.
+        for machine in &mut self.machines {
+            machine
+                .spawned
+                .retain(|key| machine.keeper.records.contains_key(key));
+        }
+    }
+}
