@@ -68,11 +68,8 @@ async fn fill(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
     let client = cluster.client()?;
     client.submit(&spec::shell("meanwhile", "true")).await?;
     let next_write = full.elapsed();
-    measured.time("next accepted write after the disk is full", next_write);
-    ensure!(
-        next_write < ground.within(NEXT_WRITE),
-        "the next write took {next_write:?}"
-    );
+    let what = "next accepted write after the disk is full";
+    ground.measure(&mut measured, what, next_write, NEXT_WRITE)?;
     ensure!(
         client.leader().await? != FULL,
         "master {FULL} leads without room"

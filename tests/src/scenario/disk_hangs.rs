@@ -38,11 +38,8 @@ async fn hang(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
     let hung = Instant::now();
     let job = old_only.submit(&spec::shell("meanwhile", "true")).await?;
     let next_write = hung.elapsed();
-    measured.time("next accepted write after the disk hangs", next_write);
-    ensure!(
-        next_write < ground.within(NEXT_WRITE),
-        "the next write took {next_write:?}"
-    );
+    let what = "next accepted write after the disk hangs";
+    ground.measure(&mut measured, what, next_write, NEXT_WRITE)?;
     let now = cluster.client()?.leader().await?;
     ensure!(now != old, "master {old} leads without a disk");
     tokio::time::sleep(HANGS.saturating_sub(hung.elapsed())).await;

@@ -34,10 +34,9 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
     let silent = Instant::now();
     gang.event(&client, "job.hangs", since, SOON).await?;
     let found = silent.elapsed();
-    measured.time("found after", found);
     // The step under way when the input failed still ended.
-    let promised = ground.within(STEP * 4 + Duration::from_secs(5));
-    ensure!(found <= promised, "found after {found:?}, not {promised:?}");
+    let bound = STEP * 4 + Duration::from_secs(5);
+    ground.measure(&mut measured, "found after", found, bound)?;
     let shown = || {
         let logs = cluster
             .agents

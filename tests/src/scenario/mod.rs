@@ -80,6 +80,23 @@ pub struct Ground {
 }
 
 impl Ground {
+    /// Records a recovery time, and checks it in a timed run. The tests of `berth-world` and `berth-replica` check the same bounds
+    /// in virtual time.
+    fn measure(
+        &self,
+        measured: &mut Measured,
+        what: &str,
+        took: Duration,
+        bound: Duration,
+    ) -> anyhow::Result<()> {
+        measured.time(what, took);
+        if self.timed {
+            ensure!(took <= bound, "{what}: {took:?}, more than {bound:?}");
+        }
+        Ok(())
+    }
+
+    /// The deadline of a wait.
     fn within(&self, promised: Duration) -> Duration {
         if self.timed { promised } else { UNTIMED }
     }

@@ -54,11 +54,12 @@ async fn share(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
     let owner = client.submit(&owner.in_queue("owner").gpus(2)).await?;
     client.wait_state(owner, JobState::Running, SOON).await?;
     let took = asked.elapsed();
-    measured.time("the owner's job runs after", took);
-    ensure!(
-        took < ground.within(TAKEN_BACK),
-        "the owner waited {took:?} for its quota"
-    );
+    ground.measure(
+        &mut measured,
+        "the owner's job runs after",
+        took,
+        TAKEN_BACK,
+    )?;
     let states = [client.job(guests[0]).await?, client.job(guests[1]).await?];
     let running = states.iter().filter(|job| job.state() == JobState::Running);
     ensure!(running.count() == 1, "one guest stays, one makes room");

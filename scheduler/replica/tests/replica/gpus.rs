@@ -5,7 +5,7 @@ use berth_api::{Request, Response};
 use berth_replica::Input;
 use berth_types::{GpuCondition, GpuDigest, GpuEvent, HealthStage, JobState, NodeView};
 
-use crate::cluster::{Cluster, gang, node};
+use crate::cluster::{Cluster, exit, gang, key, node, running};
 
 fn look(gpu: u16) -> GpuDigest {
     GpuDigest {
@@ -118,4 +118,34 @@ fn what_a_driver_advises_is_done_and_told() {
         let told: Vec<String> = told.map(String::from).into_iter().collect();
         assert_eq!(advised(condition, action), (stage, told), "{action}");
     }
+}
+
+#[test]
+fn a_job_leaves_a_gpu_within_a_second_of_a_fatal_xid() {
+    let mut cluster = Cluster::new(1);
+    cluster.connect(1, "n1", 7, Vec::new());
+    let job = cluster.submit(cluster.leader(), gang(1));
+    cluster.report(1, key(job, 1, 0), running());
+    let launched_on = |cluster: &mut Cluster| {
+        let mut launches = cluster.told(1).into_iter().flat_map(|told| told.launch);
+        launches.next().expect("a launch").gpus[0].gpu
+    };
+    let gpu = launched_on(&mut cluster);
+    let events = vec![TaskEvent::Gpu(GpuEvent::Xid {
+        gpu,
+        xid: 79,
+        at_ms: cluster.now_ms,
+    })];
+    let report = AgentReport {
+        full_inventory: false,
+        events,
+    };
+    cluster
+        .inputs
+        .push_back((cluster.leader(), Input::AgentReport { session: 1, report }));
+    cluster.run(400);
+    assert!(cluster.told(1).iter().any(|told| !told.stop.is_empty()));
+    cluster.report(1, key(job, 1, 0), exit(143));
+    cluster.run(500);
+    assert_ne!(launched_on(&mut cluster), gpu);
 }
