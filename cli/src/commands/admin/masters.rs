@@ -85,7 +85,7 @@ async fn replace(
         forget_master(dir, id)?;
     } else {
         note(&format!(
-            "start the new master at {address} with `id = {new}` and `join = true` in its configuration"
+            "start the new master at {address} with `id = {new}`, `join = true` and the running masters as `[[masters]]` in its configuration"
         ));
     }
     let value =
@@ -112,12 +112,16 @@ async fn until_replaced(client: &Client, old: u64, new: u64) -> Result<(), Failu
         if votes && !masters.iter().any(|m| m.id.0 == old) {
             return Ok(());
         }
-        // The leader removes the old one by itself, unless it was the old one and handed over before that.
+        // Below cluster version 18, a new leader does not know of the replacement.
         let since = *votes_since.get_or_insert_with(Instant::now);
         if !votes {
             votes_since = None;
         } else if since.elapsed() > HAND_OVER_WITHIN {
-            client.remove_master(old).await?;
+            if let Err(error) = client.remove_master(old).await
+                && !error.is_refusal(berth_types::ErrorKind::NotFound)
+            {
+                return Err(error.into());
+            }
             votes_since = None;
         }
         if Instant::now() > deadline {
