@@ -323,6 +323,7 @@ fn environment(
         let socket = node.layout.standby_socket(manifest.uid(), launch.key.job);
         env.insert(python::STANDBY.into(), socket.display().to_string());
     }
+    python::describe(launch, &mut env);
     python::offer(&node.layout.python(), &mut env);
     // Whatever `PATH` a job brings, `berth` works in it where the node has it.
     let programs = match in_image {

@@ -153,6 +153,11 @@ fn serving(case: &mut Case) {
 #[test]
 fn variables_follow_from_job_account_and_node() {
     let named_directory: Change = |case| case.launch.work_dir = "/data".into();
+    let single: Change = |case| case.launch.world_size = 1;
+    let gang: Change = |case| case.launch.world_size = 2;
+    let opted_out: Change =
+        |case| case.launch.env = Arc::new([("BERTH_SINGLE_WORKER".into(), "0".into())].into());
+    let env_file: Change = |case| case.launch.command = ["uv run --env-file .env a".into()].into();
     let rows: &[(&[Change], &str, Option<&str>)] = &[
         (&[], "PATH", Some("/d/slurm/bin:/bin:/opt")),
         (&[], "BERTH_ADDR", Some("m1:7600")),
@@ -170,7 +175,13 @@ fn variables_follow_from_job_account_and_node() {
         (&[image], "LANG", None),
         (&[], "PYTHONUNBUFFERED", Some("1")),
         (&[watch], "BERTH_PYTHON_HOOKS", Some("/d/python/watch")),
-        (&[], "PYTHONPATH", None),
+        (&[gang], "PYTHONPATH", None),
+        (&[single], "PYTHONPATH", Some("/d/python/watch")),
+        (&[single], "LOCAL_RANK", Some("0")),
+        (&[single, image], "BERTH_SINGLE_WORKER", Some("1")),
+        (&[gang, allocation], "BERTH_SINGLE_WORKER", Some("1")),
+        (&[single, opted_out], "PYTHONPATH", None),
+        (&[single, env_file], "PYTHONPATH", None),
         (&[watch], "PYTHONPATH", Some("/d/python/watch")),
         (&[watch], "BERTH_PROGRESS", Some("auto")),
         // Steps on the waiting workers of an allocation put checkpoints back, and save them.

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use berth_agent_protocol::LaunchTask;
 use berth_proto::run::PROGRESS;
-use berth_types::{Watch, shell_words};
+use berth_types::{GpuBinding, Watch, shell_words};
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => {
@@ -15,7 +16,14 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files![
     "berth/__init__.py",
+    "berth/after.py",
     "berth/agreement.py",
+    "berth/auto_requeue.py",
+    "berth/journal.py",
+    "berth/ownership.py",
+    "berth/resume_filter.py",
+    "berth/single_worker.py",
+    "berth/write_hooks.py",
     "berth/channel.py",
     "berth/checkpoint.py",
     "berth/client.py",
@@ -66,6 +74,8 @@ const WATCH: &str = "watch";
 pub(super) const STANDBY: &str = "BERTH_STANDBY";
 /// The directory that has to stay first on `PYTHONPATH`.
 const HOOKS: &str = "BERTH_PYTHON_HOOKS";
+/// With the value `1`, frameworks start their own processes as on a workstation. A job opts out with `0`.
+const SINGLE_WORKER: &str = "BERTH_SINGLE_WORKER";
 const SETS_PATH: &str = "PYTHONPATH=";
 /// Words after which `NAME=VALUE` still sets a variable.
 const BEFORE_ASSIGNMENTS: [&str; 12] = [
@@ -101,11 +111,38 @@ pub(crate) fn unpack(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Tells the hooks what kind of task this is. In a batch script, frameworks behave as under Slurm.
+pub(super) fn describe(launch: &LaunchTask, env: &mut BTreeMap<String, String>) {
+    if launch.batch.is_some() {
+        return;
+    }
+    env.insert(
+        "BERTH_SUBMIT_TIME_MS".into(),
+        launch.submitted_ms.to_string(),
+    );
+    let is_single = match launch.group.independent {
+        true => launch.rules.gpu_binding != GpuBinding::Node,
+        false => launch.world_size == 1,
+    };
+    // uv takes `PYTHONPATH` from a file only if the variable is unset.
+    let reads_env_file = !env.contains_key("PYTHONPATH")
+        && (env.contains_key("UV_ENV_FILE")
+            || launch
+                .command
+                .iter()
+                .any(|text| text.contains("--env-file")));
+    // The hooks test the size of each step of an allocation.
+    if (is_single || launch.rules.allocation) && !reads_env_file {
+        env.entry(SINGLE_WORKER.into()).or_insert("1".into());
+    }
+}
+
 /// Lets Python find them if the task wants that.
 pub(crate) fn offer(directory: &Path, env: &mut BTreeMap<String, String>) {
     let has_hooks = [STANDBY, "BERTH_GRADIENT_COMPRESSION"]
         .iter()
-        .any(|name| env.contains_key(*name));
+        .any(|name| env.contains_key(*name))
+        || env.get(SINGLE_WORKER).is_some_and(|value| value == "1");
     if !has_hooks && env.get(PROGRESS).is_none_or(|value| value != "auto") {
         return;
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import glob
 import itertools
 import os
@@ -41,6 +42,11 @@ _NUMBER = re.compile(
 def numbers(path: Path) -> list[int]:
     """Those in its name."""
     return [int(number) for number in re.findall(r"\d+", path.name)]
+
+
+def series(name: str) -> str:
+    """A name or path without the numbers that count up."""
+    return _NUMBER.sub(lambda number: number["kept"] or "0", name)
 
 
 def named_step(name: str, pattern: str = "*") -> int | None:
@@ -123,6 +129,17 @@ class Pattern:
         """True if a checkpoint at this place would be found."""
         return (path.parent.resolve() / path.name).match(self._whole)
 
+    def may_contain(self, name: object) -> bool:
+        """False if a path is in no checkpoint. This asks no file system, since programs open and list millions of data files."""
+        names = os.fsdecode(name).split("/") if isinstance(name, (str, bytes, os.PathLike)) else []
+        return bool(fnmatch.filter(names, self.rest.rpartition("/")[2]))
+
+    def locate(self, name: str | bytes | Path) -> Path:
+        """A program's path as `find` would spell it."""
+        path = Path(os.path.abspath(os.fsdecode(name)))
+        real = Path(os.path.realpath(path.parent), path.name)
+        return path if path.is_relative_to(self.base) and not real.is_relative_to(self.base) else real
+
     def find(self) -> list[Found]:
         """What is there now, the newest first."""
         paths = [Path(path) for path in glob.glob(self._whole)]
@@ -132,7 +149,7 @@ class Pattern:
 
     def shape(self, path: Path) -> str:
         """What the checkpoints of one series have in common: their path without the numbers that count up."""
-        return _NUMBER.sub(lambda number: number["kept"] or "0", str(path.relative_to(self.base)))
+        return series(str(path.relative_to(self.base)))
 
     def marker(self, checkpoint: Path) -> str:
         """The pattern of the file that makes this checkpoint complete."""

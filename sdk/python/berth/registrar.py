@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-import glob
-import os
 import shutil
-import stat
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -15,6 +11,7 @@ from pathlib import Path
 
 from . import formats, snapshot
 from .checkpoint import Saved
+from .ownership import Ownership, Writer, open_for_writing
 from .pattern import Found, Pattern, numbers
 from .resume import file_time_ns
 
@@ -22,6 +19,8 @@ from .resume import file_time_ns
 COMPLAIN_SECONDS = 60.0
 #: Pause after a copy has failed: a full disk is not filled again at once.
 RETRY_SECONDS = 30.0
+#: For so long the writer of an unchanged file is judged again: records of other nodes may arrive late, and rivals may turn out dead.
+JUDGE_SECONDS = 90.0
 #: Most series of which a checkpoint has the newest.
 MAX_SERIES = 16
 #: Where no steps are counted, files that follow each other within this time are of one save.
@@ -43,8 +42,19 @@ class Registrar:
     """Copies the newest complete checkpoint into `directory`. What is there at its first look is not this attempt's work."""
 
     def __init__(
-        self, pattern: Pattern, directory: Path, resumed_step: int, resumed: Iterable[Path] = (), trained: int = 0
+        self,
+        pattern: Pattern,
+        directory: Path,
+        resumed_step: int,
+        resumed: Iterable[Path] = (),
+        trained: int = 0,
+        ownership: Ownership | None = None,
     ) -> None:
+        # None where no other job can write.
+        self._ownership = ownership
+        # What is not this job's: as it was last seen, and since when.
+        self._foreign: dict[Path, tuple[Found, float]] = {}
+        self._explained: set[tuple[str, Writer]] = set()
         self._pattern = pattern
         self._directory = directory
         self._step = resumed_step
@@ -77,6 +87,9 @@ class Registrar:
         if not self._has_looked:
             self._has_looked, self._done = True, there
         self._done = {path: found for path, found in self._done.items() if there.get(path) == found}
+        if self._ownership is not None:
+            self._find_foreign(self._ownership, [found for path, found in there.items() if path not in self._done], now)
+            there = {path: found for path, found in there.items() if path not in self._foreign}
         before, self._pending = self._pending, {}
         for path, found in there.items():
             if path not in self._done:
@@ -86,6 +99,27 @@ class Registrar:
                 self._pending[path] = known if known.found == found else _Pending(found, known.first_seen, now, written_ns)
         self._written.intersection_update(there)
         self._set_apart(list(there.values()))
+
+    def _find_foreign(self, ownership: Ownership, changed: list[Found], now: float) -> None:
+        ownership.refresh()
+        before, self._foreign = self._foreign, {}
+        for found in changed:
+            seen, since = before.get(found.path, (None, now))
+            if seen == found and now - since > JUDGE_SECONDS:
+                self._foreign[found.path] = (found, since)
+                continue
+            verdict = ownership.judge(found)
+            if seen != found and verdict.writer in (Writer.AMBIGUOUS, Writer.OUTSIDE):
+                ownership.observe(found)
+                ownership.refresh()
+                verdict = ownership.judge(found)
+            if not verdict.is_foreign:
+                continue
+            self._foreign[found.path] = (found, since if seen == found else now)
+            if (topic := (self._pattern.shape(found.path), verdict.writer)) not in self._explained:
+                self._explained.add(topic)
+                hint = ". Give each job its own directory, such as out/$BERTH_JOB_ID" * (verdict.writer == Writer.AMBIGUOUS)
+                snapshot.say(f"{found.path} is not registered: it {verdict}{hint}")
 
     def _shape(self, path: Path) -> str:
         return str(path) if path in self._apart else self._pattern.shape(path)
@@ -148,7 +182,7 @@ class Registrar:
 
     def complain_if_nothing_matched(self) -> None:
         """A misspelt pattern would otherwise be noticed only when a node is lost."""
-        if not (self._step or self._to_pass or self._done or self._pending):
+        if not (self._step or self._to_pass or self._done or self._pending or self._foreign):
             snapshot.say(f"checkpoint.watch: nothing matches {self._pattern.base / self._pattern.rest}")
 
     def _ready(self, pending: _Pending, now: float, processes: int, ended_well: bool | None) -> list[Found]:
@@ -159,7 +193,7 @@ class Registrar:
             return []
         if ended_well is False and not complete.proven:
             raise formats.Incomplete("the program may have ended while it wrote this file")
-        if _is_open(pending.found):
+        if any(open_for_writing(pending.found)):
             raise formats.Incomplete("a program has it open for writing")
         return [pending.found, *beside]
 
@@ -197,7 +231,10 @@ class Registrar:
             self._step = step
             return None
         directory = self._directory / f"watched-{step}"
-        files = snapshot.take(parts, self._pattern.base, step, directory, self._trained)
+        files = snapshot.take(parts, self._pattern.base, step, directory, self._trained, self._ownership.jobs if self._ownership else ())
+        if self._ownership is not None:
+            for part in parts:
+                self._ownership.seal(part)
         self._step = step
         return Saved(step, directory, writing_seconds + time.monotonic() - began, files)
 
@@ -213,13 +250,3 @@ def _complain(pending: _Pending, reason: Exception) -> None:
     if not pending.complained:
         snapshot.say(f"{pending.found.path} is not registered: {reason}")
         pending.complained = True
-
-
-def _is_open(found: Found) -> bool:
-    """True if a process of this user on this node may still write to it."""
-    files = {os.path.realpath(file) for file in found.files}
-    for link in glob.iglob("/proc/[0-9]*/fd/*"):
-        with contextlib.suppress(OSError):
-            if os.readlink(link) in files and os.lstat(link).st_mode & stat.S_IWUSR:
-                return True
-    return False

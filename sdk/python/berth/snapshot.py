@@ -16,10 +16,12 @@ import shutil
 import stat
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
-from . import formats
+from . import formats, journal
 from .checkpoint import CheckpointFile, write
+from .ownership import Ownership, Verdict, Writer
 from .pattern import Found, Pattern, numbers
 
 INDEX = "watched.json"
@@ -31,6 +33,8 @@ _NO_MODEL = re.compile(r"(?<![a-z])(opt|optim|optimizer|ema|sched|scheduler|scal
 _LAST = re.compile(r"last|latest", re.IGNORECASE)
 #: Longer than a tick of the clock that files get their times from.
 TICK_SECONDS = 0.02
+#: So many restores into one directory are remembered.
+MAX_STAMPS = 256
 NOT_COMMON = "is not what the other nodes go on from"
 
 
@@ -40,7 +44,9 @@ def say(text: str) -> None:
         os.write(2, f"berth: {text}\n".encode("utf-8", "backslashreplace"))
 
 
-def take(parts: list[Found], base: Path, step: int, directory: Path, trained: int | None = None) -> list[CheckpointFile]:
+def take(
+    parts: list[Found], base: Path, step: int, directory: Path, trained: int | None = None, jobs: Sequence[str] = ()
+) -> list[CheckpointFile]:
     """Copies a checkpoint and the files beside it. Raises `Incomplete` if they change meanwhile."""
     times = {str(file.relative_to(base)): stamp.modified_ns for part in parts for file, stamp in part.files.items()}
     names = [str(part.path.relative_to(base)) for part in parts]
@@ -48,7 +54,7 @@ def take(parts: list[Found], base: Path, step: int, directory: Path, trained: in
     directories = {str(path.relative_to(base)): path for path in below}
     links = {name: os.readlink(path) for name, path in directories.items() if path.is_symlink() and name not in names}
     modes = {name: stat.S_IMODE(path.stat().st_mode) for name, path in directories.items() if name not in links}
-    index = {"step": step, "parts": names, "modified_ns": times, "links": links, "modes": modes}
+    index = {"step": step, "parts": names, "modified_ns": times, "links": links, "modes": modes, "jobs": list(jobs)}
     if trained is not None:
         index["trained"] = trained
 
@@ -87,6 +93,24 @@ class Snapshot:
         self._modes: dict[Path, int] = {pattern.base / name: mode for name, mode in index.get("modes", {}).items()}
         self._files = directory / FILES
         self._pattern = pattern
+        #: The job that registered it, and those that it continued.
+        self.jobs: list[str] = index.get("jobs", [])
+        #: Tells a restore whose files are in its way. None where no other job can write.
+        self.ownership: Ownership | None = None
+
+    @classmethod
+    def of_attempt(cls, pattern: Pattern) -> Snapshot | None:
+        """None, too, for a checkpoint that the program has reported by itself: that is the program's to read."""
+        directory = os.environ.get("BERTH_RESUME_FROM")
+        return cls(Path(directory), pattern) if directory and Path(directory, INDEX).exists() else None
+
+    def has(self, found: Found) -> bool:
+        """True if it is one of the parts, and unchanged."""
+        times = self._times_of(found.path).items()
+        return found.path in self._parts and all(found.files.get(file) == (ns, self.source(file).stat().st_size) for file, ns in times)
+
+    def _judge(self, found: Found) -> Verdict:
+        return self.ownership.judge(found) if self.ownership else Verdict(Writer.OWN)
 
     @property
     def parts(self) -> list[Path]:
@@ -112,11 +136,13 @@ class Snapshot:
             with contextlib.suppress(OSError):
                 fcntl.flock(lock, fcntl.LOCK_EX)
             lock.seek(0)
-            if lock.read() != stamp:
+            # Jobs that share the directory restart independently.
+            stamps = lock.read().splitlines()
+            if stamp not in stamps:
                 self._put_parts(aside, newer_stays)
                 self._clear_successors(aside, newer_stays)
                 lock.truncate(0)
-                lock.write(stamp)
+                lock.write("\n".join([*stamps[-MAX_STAMPS:], stamp]))
 
     def _times_of(self, part: Path) -> dict[Path, int]:
         return {file: ns for file, ns in self._times.items() if file.is_relative_to(part)}
@@ -125,21 +151,27 @@ class Snapshot:
         missing = []
         for part in self._parts:
             there, times = Found.at(part), self._times_of(part)
-            if all(there.files.get(file) == (ns, self._source(file).stat().st_size) for file, ns in times.items()):
+            if self.has(there):
                 continue
-            if newer_stays and there.modified_ns > max(times.values()):
+            if newer_stays and there.modified_ns > max(times.values()) and not self._judge(there).is_foreign:
                 if part == self._parts[0] and self._is_complete(there):
                     say(f"{part} stays: it is newer than the checkpoint of step {self.step}")
-                    return
+                    missing = [other for other in self._parts if self._is_replaced(Found.at(other))]
+                    break
                 if part != self._parts[0] and part.stat().st_size > 0:
                     continue
             missing.append(part)
         # Programs take the newest by any of its times, and one of those cannot be set.
         for index, part in enumerate(sorted(missing, key=lambda part: max(self._times_of(part).values(), default=0))):
             time.sleep(TICK_SECONDS if index else 0)
-            self._put(part, aside, "is older or may be half written" if newer_stays else NOT_COMMON)
+            verdict = self._judge(Found.at(part))
+            self._put(part, aside, str(verdict) if verdict.is_foreign else "is older or may be half written" if newer_stays else NOT_COMMON)
 
-    def _source(self, file: Path) -> Path:
+    def _is_replaced(self, found: Found) -> bool:
+        return not self.has(found) and self._judge(found).is_foreign
+
+    def source(self, file: Path) -> Path:
+        """Where Berth's own copy of a file or part lies."""
         return self._files / file.relative_to(self._pattern.base)
 
     def _put(self, part: Path, aside: Path, why: str) -> None:
@@ -152,14 +184,18 @@ class Snapshot:
                     (scratch / link.relative_to(part.parent)).symlink_to(to)
             for file, ns in self._times_of(part).items():
                 copy = scratch / file.relative_to(part.parent)
-                _copy(self._source(file), copy)
+                _copy(self.source(file), copy)
                 os.utime(copy, ns=(ns, ns))
             if os.path.lexists(part):
                 _set_aside(part, aside, why)
             part.parent.mkdir(parents=True, exist_ok=True)
+            if self.ownership is not None:
+                self.ownership.journal.record(journal.OBSERVED, part)
             Path(scratch, part.name).rename(part)
             if part.is_dir() and (times := self._times_of(part).values()):
                 os.utime(part, ns=(max(times), max(times)))
+        if self.ownership is not None:
+            self.ownership.seal(Found.at(part))
         say(f"{part} is put back from the checkpoint of step {self.step}")
 
     def _clear_successors(self, aside: Path, newer_stays: bool) -> None:
@@ -167,6 +203,8 @@ class Snapshot:
         own = self._parts[0]
         kin = [found for found in self._pattern.find() if found.path.parent == own.parent and found.path not in self._parts]
         kin = [found for found in kin if self._pattern.shape(found.path) == self._pattern.shape(own)]
+        # Another job may be writing its own at this moment.
+        kin = [found for found in kin if not self._judge(found).jobs]
         for found in sorted(kin, key=lambda found: numbers(found.path), reverse=True):
             if numbers(found.path) <= numbers(own) or (newer_stays and self._is_complete(found)):
                 return

@@ -23,6 +23,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from .checkpoint import Saved
+from .journal import is_private
+from .ownership import CONTENDED, Ownership
 from .pattern import (
     ANSWER,
     COMPLETE,
@@ -35,13 +37,14 @@ from .pattern import (
     SAVING,
     STEP_TIMES,
     WATCH,
+    Found,
     Pattern,
     named_step,
 )
 from .registrar import Registrar, drop_if_refused
 from .relay import Relay
 from .resume import Resumption, steps_until
-from .snapshot import INDEX, Snapshot, say
+from .snapshot import Snapshot, say
 from .task import ACK_SECONDS, CLOSE_SECONDS
 
 #: Shortest and longest pause between two looks at the disk.
@@ -75,7 +78,25 @@ def main(arguments: list[str]) -> int:
     os.environ[ORIGIN] = os.getcwd()
     pattern = Pattern.of_job()
     try:
-        snapshot = _put_back(pattern)
+        snapshot = Snapshot.of_attempt(pattern)
+    except OSError as error:
+        say(f"checkpoint.watch: the checkpoint cannot be read: {error}")
+        return 1
+    ownership = None if is_private(pattern) else Ownership(pattern, snapshot.jobs if snapshot else ())
+    with ownership.running() if ownership else contextlib.nullcontext():
+        code = _run(command, pattern, snapshot, ownership)
+    if code < 0:
+        _die_of(-code)
+    return code
+
+
+def _run(command: list[str], pattern: Pattern, snapshot: Snapshot | None, ownership: Ownership | None) -> int:
+    try:
+        if ownership and command:
+            _check_sharing(pattern, ownership)
+        if snapshot:
+            snapshot.ownership = ownership
+            _put_back(snapshot, pattern)
         if snapshot and command and "BERTH_ALLOCATION" in os.environ:
             _put_back_elsewhere()
     except (OSError, subprocess.CalledProcessError) as error:
@@ -87,22 +108,33 @@ def main(arguments: list[str]) -> int:
     step, trained, parts = (snapshot.step, snapshot.trained, snapshot.parts) if snapshot else (0, 0, [])
     os.environ[RESUMED_STEP] = str(step)
     os.environ[RESUME_PATH] = str(snapshot.path) if snapshot else os.environ.get("BERTH_RESUME_FROM", "")
+    copies = []
+    if snapshot and ownership and ownership.rivals(snapshot.path):
+        # The other job may overwrite the restored file before the program reads it.
+        copies = [Found.at(snapshot.source(snapshot.path))]
+        os.environ[RESUME_PATH] = str(copies[0].path)
     if snapshot:
         is_series = glob.escape(pattern.rest) != pattern.rest
         named = named_step(str(snapshot.path.relative_to(pattern.base)), pattern.rest) if is_series else None
         os.environ[RESUME_STEP] = str(trained if named is None else named)
     try:
-        registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained)
+        registrar = Registrar(pattern, Path(os.environ["BERTH_CHECKPOINT_DIR"]), step, parts, trained, ownership)
         # A program may choose another of a series. What else matches, such as pretrained weights, is no work of this job.
         series = {pattern.shape(part) for part in parts}
         places = [found for found in pattern.find() if pattern.shape(found.path) in series] if snapshot else []
-        code = _supervise(command, registrar, Resumption(step, [file for found in places for file in found.files], trained))
+        return _supervise(command, registrar, Resumption(step, [file for found in places + copies for file in found.files], trained))
     except OSError as error:
         say(f"cannot start {command[0]}: {error}")
         return 127 if isinstance(error, FileNotFoundError) else 126
-    if code < 0:
-        _die_of(-code)
-    return code
+
+
+def _check_sharing(pattern: Pattern, ownership: Ownership) -> None:
+    if not ownership.journal.is_shared:
+        say(f"checkpoint.watch: Berth cannot record writers above {pattern.base}; if other jobs save there too, use a subdirectory")
+    if ownership.rivals():
+        os.environ[CONTENDED] = "1"
+        if pattern.find():
+            ownership.await_rivals()
 
 
 def _take_options(arguments: list[str]) -> list[str]:
@@ -119,16 +151,10 @@ def _take_options(arguments: list[str]) -> list[str]:
     return arguments[end + 1 :]
 
 
-def _put_back(pattern: Pattern) -> Snapshot | None:
-    directory = os.environ.get("BERTH_RESUME_FROM")
-    # A checkpoint that the program has reported by itself is the program's to read.
-    if not directory or not Path(directory, INDEX).exists():
-        return None
-    snapshot = Snapshot(Path(directory), pattern)
+def _put_back(snapshot: Snapshot, pattern: Pattern) -> None:
     # Ranks that go on from different checkpoints make different numbers of steps, and wait for each other in vain.
     attempt = f"{os.environ.get('BERTH_JOB_ID')}/{os.environ['BERTH_ATTEMPT']}"
     snapshot.put_back(attempt, newer_stays=not _is_one_of_several(pattern.base))
-    return snapshot
 
 
 def _is_one_of_several(directory: Path) -> bool:

@@ -3,12 +3,35 @@
 import os
 import sys
 
+ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+#: The agent's copy of the package, without its slow `__init__`. The environment's own `berth` may be of an older release.
+PACKAGE = "berth_agent_hooks"
+
+
+def _install(name: str) -> None:
+    try:
+        sys.modules.setdefault(PACKAGE, type(sys)(PACKAGE)).__path__ = [os.path.join(ROOT, "berth")]
+        __import__(f"{PACKAGE}.{name}", fromlist=["install"]).install()
+    except Exception as error:  # noqa: BLE001 - whatever it is, the program must start
+        # Any tool of a job may run on a Python that is too old for the hooks, and for the frameworks.
+        if not isinstance(error, SyntaxError):
+            print(f"berth: the hook {name} is not installed: {error}", file=sys.stderr)
+
 
 def install() -> None:
     """They are a help: without them the training runs on."""
-    # Behind a package that the environment has itself.
-    sys.path.append(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-    if os.environ.get("BERTH_PROGRESS") != "auto" and not os.environ.get("BERTH_GRADIENT_COMPRESSION"):
+    if os.environ.get("BERTH_SINGLE_WORKER") == "1":
+        _install("single_worker")
+    # Batch scripts lack the variable, and behave as under Slurm.
+    if "BERTH_SUBMIT_TIME_MS" in os.environ:
+        _install("auto_requeue")
+    if os.environ.get("BERTH_CHECKPOINT_WATCH"):
+        _install("write_hooks")
+    reports = os.environ.get("BERTH_PROGRESS") == "auto" or os.environ.get("BERTH_GRADIENT_COMPRESSION")
+    if reports or os.environ.get("BERTH_STANDBY"):
+        # Behind a package that the environment has itself.
+        sys.path.append(ROOT)
+    if not reports:
         return
     try:
         from berth import watch

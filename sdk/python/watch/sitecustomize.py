@@ -3,16 +3,18 @@
 import os
 import sys
 from importlib.machinery import PathFinder
-from importlib.util import module_from_spec
 
 import berth_hooks
 
 
 def run_hidden() -> None:
     """Runs the `sitecustomize` of the environment, which this one hides."""
-    here = os.path.dirname(os.path.abspath(__file__))
-    spec = PathFinder.find_spec("sitecustomize", [path for path in sys.path if os.path.abspath(path) != here])
+    # A job that another job has submitted may have the hooks of two agents on its path.
+    others = [path for path in sys.path if not os.path.exists(os.path.join(path, "berth_hooks.py"))]
+    spec = PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader is not None:
+        from importlib.util import module_from_spec
+
         spec.loader.exec_module(module_from_spec(spec))
 
 

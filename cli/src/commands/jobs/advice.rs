@@ -116,12 +116,26 @@ fn of_scripts(spec: &JobSpec) -> Option<String> {
     let is_lightning = ["import lightning", "from lightning", "pytorch_lightning"]
         .into_iter()
         .any(has);
-    let text = if is_lightning && has_several && !has("torchrun") {
+    let text = if is_lightning && has_several && spec.min_workers() > 1 && !has("torchrun") {
         "note: without launcher = \"lightning\", Lightning starts one process for each worker and leaves its other GPUs idle"
+    } else if has_several
+        && !has("torchrun")
+        && texts[commands().count()..]
+            .iter()
+            .any(|text| replaces_module_path(text))
+    {
+        "note: a script replaces PYTHONPATH, which drops the hooks that let Lightning and Transformers use all of a worker's GPUs; \
+         append to it instead: PYTHONPATH=$PYTHONPATH:DIRECTORY"
     } else {
         return None;
     };
     Some(text.to_owned())
+}
+
+fn replaces_module_path(script: &str) -> bool {
+    let lines = script.lines().filter(|line| !line.starts_with('#'));
+    let mut assignments = lines.filter_map(|line| line.split_once("PYTHONPATH="));
+    assignments.any(|(_, value)| !value.contains("PYTHONPATH"))
 }
 
 /// A job starts where it was submitted, and its files may lie beside its job file.
@@ -155,7 +169,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("job.toml");
         for (script, keys, said) in [
-            ("import lightning as L", "gpus = 2", Some("other GPUs")),
+            (
+                "import lightning as L",
+                "gpus = 2\nworkers = 2",
+                Some("other GPUs"),
+            ),
+            ("import lightning as L", "gpus = 2", None),
+            ("export PYTHONPATH=.", "gpus = 2", Some("drops the hooks")),
+            ("export PYTHONPATH=.:$PYTHONPATH", "gpus = 2", None),
             (
                 "import lightning as L",
                 "gpus = 2\nlauncher = 'lightning'",

@@ -12,6 +12,7 @@ pub(super) mod logs;
 pub(super) mod notify;
 pub(super) mod read;
 pub(super) mod secrets;
+mod shared_checkpoints;
 pub(super) mod steps;
 pub(super) mod submit;
 pub(super) mod validate;

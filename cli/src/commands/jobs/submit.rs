@@ -70,6 +70,9 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     if context.screen.for_people() && !args.parsable {
         advice::give(&workflow, &here, &directory_of(&args.file)?);
     }
+    let submitted = accepted.jobs.iter().zip(&workflow.jobs);
+    let submitted = submitted.map(|(id, job)| (*id, &*job.spec)).collect();
+    super::shared_checkpoints::warn(&client, submitted).await;
     if !(args.wait || args.logs) {
         return Ok(0);
     }
@@ -180,7 +183,9 @@ pub(crate) async fn submit_command(
             after,
         }],
     };
-    Ok(client.submit_workflow(None, &workflow).await?.jobs[0])
+    let id = client.submit_workflow(None, &workflow).await?.jobs[0];
+    super::shared_checkpoints::warn(client, vec![(id, spec)]).await;
+    Ok(id)
 }
 
 /// The job that a command line means, and the names of those that come first.

@@ -58,9 +58,8 @@ pub(super) fn variables(launch: &LaunchTask, cast: &Cast<'_>, set: &mut impl FnM
         tasks,
     );
     let even = cast.nodes.iter().all(|node| node.1 == cast.local_size);
-    // Lightning would hold it against the number of GPUs. Slurm sets it only on request.
-    let has_several_gpus = size == 1 && launch.gpus.len() > 1;
-    if even && !has_several_gpus {
+    // Without Berth's hooks, this makes Lightning refuse several devices in one task instead of training on one shard.
+    if even {
         all(&["SLURM_NTASKS_PER_NODE"], cast.local_size.to_string());
     }
     let on_nodes = cast.nodes.iter().map(|(_, tasks)| tasks * cpus);

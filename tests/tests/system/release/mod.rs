@@ -9,5 +9,6 @@ mod pack;
 mod packages;
 mod resizing;
 mod second_host;
+mod single_worker;
 mod slurm;
 mod units;

@@ -5,6 +5,11 @@ use std::process::Command;
 use berth_tests::{launched, programs::Programs};
 
 fn passes(environment: &str, class: &str) {
+    passes_in("resizing", environment, class);
+}
+
+/// Runs Python tests of a directory below `tests` in a framework environment.
+pub(super) fn passes_in(directory: &str, environment: &str, class: &str) {
     let python = launched::environment(environment)
         .unwrap()
         .join("bin/python");
@@ -13,7 +18,7 @@ fn passes(environment: &str, class: &str) {
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
     let done = Command::new(python)
         .args(["-B", "-m", "unittest", class])
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/resizing"))
+        .current_dir(format!("{}/{directory}", env!("CARGO_MANIFEST_DIR")))
         .env_remove("BERTH_ADDR")
         .env("PATH", path)
         .output()

@@ -1,0 +1,130 @@
+//! Notes at submission on watched checkpoints whose writer Berth may not be able to tell.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use berth_client::Client;
+use berth_template::placeholder;
+use berth_types::{JobFilter, JobId, JobSpec, MAX_PAGE};
+
+use super::upload;
+use crate::console::note;
+
+/// The jobs are accepted already, so their submitter does not wait long for a note.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const UNIQUE_VARIABLES: [&str; 7] = [
+    "BERTH_JOB_ID",
+    "BERTH_ARRAY_ID",
+    "BERTH_TASK_DIR",
+    "BERTH_CHECKPOINT_DIR",
+    "SLURM_JOB_ID",
+    "SLURM_JOBID",
+    "SLURM_ARRAY_JOB_ID",
+];
+const HINT: &str = "give each job its own directory, such as \"out/$BERTH_JOB_ID/checkpoint-*\"";
+
+/// Prints at most one note on jobs that have just been submitted.
+pub(super) async fn warn(client: &Client, submitted: Vec<(JobId, &JobSpec)>) {
+    let shared = submitted.into_iter();
+    let shared =
+        Vec::from_iter(shared.filter_map(|(id, spec)| Some((id, spec, shared_pattern(spec)?))));
+    let Some((first, ..)) = shared.first() else {
+        return;
+    };
+    let others = tokio::time::timeout(LOOKUP_TIMEOUT, unfinished_patterns(client, *first)).await;
+    let others = others.ok().flatten().unwrap_or_default();
+    let overlapping = shared.iter().find_map(|(id, _, pattern)| {
+        let is_rival = |(other, theirs): &&(JobId, PathBuf)| other < id && overlap(pattern, theirs);
+        Some((id, others.iter().find(is_rival)?.0))
+    });
+    if let Some((id, other)) = overlapping {
+        note(&format!(
+            "note: checkpoint.watch of job {id} overlaps with that of job {other}. While both run, Berth registers only checkpoints \
+             whose writer it knows, such as those saved by Python or PyTorch; {HINT}"
+        ));
+    } else if shared.iter().any(|(_, spec, _)| !names_python(spec)) {
+        note(&format!(
+            "note: checkpoint.watch: Berth knows the writer of a checkpoint only if a Python program saves it. If other jobs write \
+             matching files, {HINT}"
+        ));
+    }
+}
+
+/// The shared patterns of the unfinished jobs of this job's owner. Those of other users are private.
+async fn unfinished_patterns(client: &Client, job: JobId) -> Option<Vec<(JobId, PathBuf)>> {
+    let filter = JobFilter {
+        user: Some(client.job(job).await.ok()?.spec.user.clone()),
+        limit: MAX_PAGE,
+        ..JobFilter::default()
+    };
+    let (jobs, _) = client.list(&filter).await.ok()?;
+    let patterns = jobs
+        .iter()
+        .filter_map(|job| Some((job.id, shared_pattern(&job.spec)?)));
+    Some(patterns.collect())
+}
+
+/// The job's absolute pattern, unless no other job can write there.
+fn shared_pattern(spec: &JobSpec) -> Option<PathBuf> {
+    let expand = |text: &str| placeholder::replace(text, |found| spec.env.get(found.name).cloned());
+    let pattern = expand(&spec.checkpoint.watch.as_ref()?.pattern);
+    let directory = if pattern.starts_with(['/', '~']) {
+        String::new()
+    } else if upload::of(spec).is_some() {
+        return None;
+    } else if spec.work_dir.is_empty() {
+        spec.origin.as_ref()?.directory.clone()
+    } else {
+        expand(&spec.work_dir)
+    };
+    let path = Path::new(&directory).join(pattern);
+    let is_unique = placeholder::all(&path.to_string_lossy())
+        .iter()
+        .any(|found| UNIQUE_VARIABLES.contains(&found.name));
+    (!is_unique).then_some(path)
+}
+
+/// True if a match of one pattern can be, or lie in, a match of the other. Text between wildcards is not compared.
+fn overlap(one: &Path, other: &Path) -> bool {
+    fn ends(name: &str) -> Option<(&str, &str)> {
+        let (first, last) = (name.find(['*', '?', '['])?, name.rfind(['*', '?', ']'])?);
+        Some((&name[..first], &name[last + 1..]))
+    }
+    one.iter().zip(other).all(|(one, other)| {
+        let (one, other) = (one.to_string_lossy(), other.to_string_lossy());
+        match (ends(&one), ends(&other)) {
+            (None, None) => one == other,
+            (Some((start, end)), None) => other.starts_with(start) && other.ends_with(end),
+            (None, Some((start, end))) => one.starts_with(start) && one.ends_with(end),
+            (Some(one), Some(other)) => {
+                (one.0.starts_with(other.0) || other.0.starts_with(one.0))
+                    && (one.1.ends_with(other.1) || other.1.ends_with(one.1))
+            }
+        }
+    })
+}
+
+fn names_python(spec: &JobSpec) -> bool {
+    let mut arguments = spec.groups.iter().flat_map(|group| &group.command);
+    arguments.any(|text| text.contains("python") || text.contains(".py"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patterns_overlap_if_one_path_can_match_both() {
+        for (one, other, expected) in [
+            ("/w/logs/*/*.ckpt", "/w/./logs/v1/last.ckpt", true),
+            ("/w/out/step-*", "/w/out/*.pt", true),
+            ("/w/out/*", "/w/out/a/model.pt", true),
+            ("/w/out/a-*", "/w/out/b-*", false),
+            ("/w/out/*.pt", "/w/out/[0-9].h5", false),
+            ("/w/a/*", "/w/b/*", false),
+        ] {
+            let (one, other) = (Path::new(one), Path::new(other));
+            assert_eq!([overlap(one, other), overlap(other, one)], [expected; 2]);
+        }
+    }
+}

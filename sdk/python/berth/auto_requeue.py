@@ -1,0 +1,97 @@
+"""Ties the checkpoints of Lightning's auto-requeue to their job.
+
+Where it finds Slurm's variables, Lightning resumes unasked from the highest `hpc_ckpt_N.ckpt` in its root directory, whoever wrote it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from .after import After
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from types import ModuleType
+    from typing import Any
+
+PREFIX, SUFFIX = "hpc_ckpt_", ".ckpt"
+
+
+def job_key() -> str:
+    """Identifies the job in files that outlive its cluster. A new cluster counts ids from 1 again."""
+    return f"{os.environ.get('BERTH_JOB_ID', '0')}-{os.environ.get('BERTH_SUBMIT_TIME_MS', '0')}"
+
+
+def install() -> None:
+    """Waits for Lightning to be imported."""
+    for package in ("lightning.pytorch", "pytorch_lightning"):
+        After(f"{package}.trainer.connectors.checkpoint_connector", _hook).install()
+
+
+def _number(name: str) -> int | None:
+    digits = name[len(PREFIX) : -len(SUFFIX)]
+    return int(digits) if name.startswith(PREFIX) and name.endswith(SUFFIX) and digits.isdecimal() else None
+
+
+def _owner(directory: str, number: int) -> str | None:
+    try:
+        with open(f"{directory}/.berth-hpc-{number}") as file:
+            return file.read()
+    except OSError:
+        return None
+
+
+def reserve(proposed: str) -> str:
+    """The first path from `proposed` on that no other job has reserved. Jobs that are preempted together save at the same moment."""
+    import fcntl
+
+    directory, name = os.path.split(proposed)
+    number = _number(name)
+    if number is None or "://" in directory:
+        return proposed
+    try:
+        os.makedirs(directory, exist_ok=True)
+        while True:
+            with open(f"{directory}/.berth-hpc-{number}", "a+") as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                if file.tell() == 0:
+                    file.write(job_key())
+            if _owner(directory, number) == job_key():
+                return f"{directory}/{PREFIX}{number}{SUFFIX}"
+            number += 1
+    except OSError:
+        return proposed
+
+
+def newest_own(directory: str) -> str | None:
+    """The job's last checkpoint. One without a recorded owner may be from an attempt under an older agent."""
+    numbers = sorted((number for number in map(_number, os.listdir(directory)) if number is not None), reverse=True)
+    owners = [job_key()] if os.environ.get("BERTH_ATTEMPT") == "1" else [job_key(), None]
+    own = (number for owner in owners for number in numbers if (_owner(directory, number) or None) == owner)
+    return next((f"{directory}/{PREFIX}{number}{SUFFIX}" for number in own), None)
+
+
+def _hook(module: ModuleType) -> None:
+    connector = getattr(module, "_CheckpointConnector", None)
+    if connector is None:
+        return  # Lightning 1.x
+    save_path, resume_path, parse = connector.hpc_save_path, connector._hpc_resume_path.fget, connector._parse_ckpt_path
+
+    def parse_ckpt_path(self: Any, state_fn: object, ckpt_path: object, *args: object, **kwargs: object) -> object:
+        self._berth_is_named = ckpt_path == "hpc"
+        return parse(self, state_fn, ckpt_path, *args, **kwargs)
+
+    def own_resume_path(self: Any) -> object:
+        highest = resume_path(self)
+        if highest is None or "://" in highest:
+            return highest
+        own = newest_own(os.path.dirname(highest))
+        if own or getattr(self, "_berth_is_named", True):
+            return own or highest
+        print(f"berth: {highest} is not this job's checkpoint; to start from it, pass it as ckpt_path", file=sys.stderr)
+        return None
+
+    connector.hpc_save_path = staticmethod(lambda folderpath: reserve(save_path(folderpath)))
+    connector._parse_ckpt_path = parse_ckpt_path
+    connector._hpc_resume_path = property(own_resume_path)
