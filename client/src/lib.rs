@@ -18,6 +18,7 @@ pub mod ends;
 mod error;
 pub mod events;
 pub mod fetch;
+pub mod files_digest;
 pub mod follow;
 pub mod local_cluster;
 pub mod logs;

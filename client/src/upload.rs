@@ -208,6 +208,27 @@ impl Listing {
         }
     }
 
+    /// Hashes the names, link targets, modes and contents of all entries but one file.
+    pub(crate) fn hash_without(&self, skipped: &Path, hasher: &mut Sha256) -> io::Result<()> {
+        let mut buffer = vec![0; CHUNK_BYTES];
+        for (name, size) in self
+            .entries
+            .iter()
+            .filter(|(name, _)| self.root.join(name) != skipped)
+        {
+            let path = self.root.join(name);
+            let (link, mode) = (path.read_link().ok(), path.symlink_metadata()?.mode());
+            hasher.update(format!("{:?}", (name, size, link, mode)));
+            if size.is_some() {
+                let mut file = File::open(path)?;
+                while let length @ 1.. = file.read(&mut buffer)? {
+                    hasher.update(&buffer[..length]);
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn pack(&self) -> Result<File, Error> {
         let mut archive = tar::Builder::new(BufWriter::new(tempfile::tempfile()?));
         for (name, _) in &self.entries {

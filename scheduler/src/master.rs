@@ -190,14 +190,7 @@ impl Master {
                 .set_service_status(name, ServingStatus::Serving)
                 .await;
         }
-        let reflection = tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(berth_proto::DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .build_v1()
-            .expect("the descriptors were compiled with this binary");
-        let routes = service::routes(&shared)
-            .add_service(health_service)
-            .add_service(reflection);
+        let routes = with_reflection(service::routes(&shared).add_service(health_service));
         let routes = service::guard::guarded(routes, &shared, audit);
         tokio::spawn(look_after(shared.clone(), config.clone()));
         if let Some(acceptor) = &acceptor {
@@ -502,4 +495,17 @@ fn others(config: &Config, listens: SocketAddr, shared: &Shared) -> Peers {
 fn advertised(config: &Config, listens: SocketAddr) -> String {
     let listed = config.masters.iter().find(|(id, _)| *id == config.id);
     listed.map_or_else(|| listens.to_string(), |(_, info)| info.address.clone())
+}
+
+/// Adds both versions of gRPC reflection, since Python's client knows only v1alpha.
+fn with_reflection(routes: tonic::service::Routes) -> tonic::service::Routes {
+    let builder = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(berth_proto::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let valid = "the descriptors were compiled with this binary";
+    routes
+        .add_service(builder().build_v1().expect(valid))
+        .add_service(builder().build_v1alpha().expect(valid))
 }

@@ -67,6 +67,8 @@ pub(super) fn text(screen: &Screen, job: &JobView) -> String {
     };
     let text = facts(&[
         ("replicas", spec.replicas_text()),
+        ("restarts", job.restarts.to_string()),
+        ("last restart", service.last_restart_cause.clone()),
         ("target", spec.target_text()),
         (
             "max concurrency",

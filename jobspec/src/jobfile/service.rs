@@ -38,6 +38,7 @@ pub(super) fn read(table: &Table<'_>, faults: &mut Vec<Fault>) -> Option<Service
         within_ms,
         in_place: table.text("update", faults).as_deref() == Some("in-place"),
         max_concurrency: table.integer("max_concurrency", faults),
+        files_digest: None,
     })
 }
 

@@ -47,5 +47,6 @@ pub(super) fn view_value(view: &ServiceView) -> Value {
         "models": view.models,
         "urls": view.urls,
         "traffic": traffic,
+        "last_restart_cause": Some(&view.last_restart_cause).filter(|cause| !cause.is_empty()),
     })
 }

@@ -3,9 +3,10 @@
 use berth_types::gateway::{CROWDS, Counts};
 
 use crate::capacity::{Capacity, Measure};
+use crate::misses::MissFloor;
 use crate::network::Network;
 use crate::observer::{Observer, Sight};
-use crate::scaler::{Decision, Scaler, Situation, Terms};
+use crate::scaler::{Basis, Decision, Scaler, Situation, Terms};
 use crate::{MINUTE, TICK_S};
 
 /// What stays of a measured capacity after a tick, which halves it in a day.
@@ -14,6 +15,11 @@ const KEPT: f64 = 0.999_92;
 const MOST_RISE: f64 = 1.02;
 /// Replicas that are full miss the target for at least this share of the requests.
 const LATE_SHARE: f64 = 0.1;
+/// Multiples of the error budget beyond which sustained misses add replicas: under the reactive rule, and under the forecast, whose
+/// margin spends the budget over a day.
+const MISS_TOLERANCE: (f64, f64) = (1.5, 5.0);
+/// A server that may handle only one request at a time is not scaled down beyond this utilisation.
+const SERIAL_UTILISATION: f64 = 0.8;
 /// Stands for a capacity that is not known yet.
 const UNKNOWN: f64 = 1e12;
 
@@ -24,6 +30,8 @@ pub struct Facts {
     pub range: (u32, u32),
     /// Share of requests that may miss.
     pub budget: f64,
+    /// The latency target.
+    pub within_s: f64,
     /// From a start until a replica is ready.
     pub start_s: f64,
     /// Replicas that serve.
@@ -57,6 +65,8 @@ pub struct Review {
     pub missed: u64,
     /// Mean number of requests at the gateways and the replicas together.
     pub in_flight: f64,
+    /// Requests that were late rather than failed, and that more replicas could have served in time.
+    pub late: f64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,6 +74,8 @@ struct Tally {
     requests: u64,
     light: u64,
     answered: u64,
+    /// Requests that probably waited too long inside a replica, which gateways cannot see without a stream.
+    queued_late: u64,
     missed: u64,
     /// Looks at the gateways, with the sums of the requests at replicas and in queues.
     looks: u64,
@@ -73,6 +85,17 @@ struct Tally {
     least_held: Option<u32>,
     /// Requests at replicas, at the last look.
     last_open: u32,
+    /// Requests at replicas when the tick began.
+    first_open: u32,
+}
+
+impl Tally {
+    /// The late ones among so many misses. Requests without an answer may have failed, which no further replica prevents.
+    fn late(&self, missed: f64) -> f64 {
+        let unanswered = (self.requests - self.light + u64::from(self.first_open))
+            .saturating_sub(self.answered + u64::from(self.last_open));
+        (missed - unanswered as f64).max(self.queued_late as f64)
+    }
 }
 
 /// Of one service.
@@ -85,6 +108,11 @@ pub struct Autoscaler {
     /// What a replica can serve.
     pub capacity: Capacity,
     tally: Tally,
+    miss_floor: MissFloor,
+    /// The requests in flight over about a minute.
+    mean_in_flight: f64,
+    /// The latency target at the last tick.
+    within_s: Option<f64>,
     idle_ticks: u32,
     peak_watts: f64,
     peak_utilisation: f64,
@@ -103,12 +131,26 @@ impl Autoscaler {
         self.tally.missed += u64::from(counts.missed);
         for (size, level) in CROWDS.into_iter().zip(&counts.answered) {
             self.tally.answered += u64::from(level.requests);
-            (self.capacity).take(size, level.requests, level.late, level.busy_us as f64 / 1e6);
+            let seconds = level.busy_us as f64 / 1e6;
+            self.capacity
+                .take(size, level.requests, level.late, seconds);
+            let queueing_s = self
+                .capacity
+                .slots
+                .queueing_s(size, seconds / f64::from(level.requests.max(1)));
+            if self.within_s.is_some_and(|within_s| queueing_s > within_s) {
+                self.tally.queued_late += u64::from(level.requests);
+            }
         }
     }
 
-    /// Takes the requests that are at replicas and in queues now, summed over all gateways. To be called several times in a tick.
-    pub fn look(&mut self, open: u32, held: u32) {
+    /// Takes the requests that are at each replica and in queues now, summed over all gateways. To be called several times in a tick.
+    pub fn look(&mut self, replicas: impl Iterator<Item = u32>, held: u32) {
+        let mut open = 0u32;
+        for at_replica in replicas {
+            self.capacity.slots.sample(at_replica);
+            open = open.saturating_add(at_replica);
+        }
         let tally = &mut self.tally;
         tally.looks += 1;
         tally.open += u64::from(open);
@@ -137,6 +179,7 @@ impl Autoscaler {
 
     /// GPUs that idle between bursts say nothing of the headroom during one, so their peak utilisation counts.
     fn measure(&mut self, facts: &Facts) -> Option<Measure> {
+        self.within_s = Some(facts.within_s);
         self.capacity.fade(KEPT);
         self.peak_utilisation =
             (facts.gpu_utilisation.unwrap_or(0.0)).max(self.peak_utilisation * KEPT);
@@ -146,6 +189,7 @@ impl Autoscaler {
         let most = settled.map_or(UNKNOWN, |before| before * MOST_RISE);
         Some(Measure {
             each: measure.each.min(most),
+            observed: measure.observed.min(most),
             ..measure
         })
     }
@@ -153,6 +197,7 @@ impl Autoscaler {
     /// Ends a tick, which is counted since 1970.
     pub fn review(&mut self, tick: u64, facts: &Facts) -> Review {
         let tally = std::mem::take(&mut self.tally);
+        self.tally.first_open = tally.last_open;
         let requests = (tally.requests - tally.light) as f64;
         let mut sight = self.observer.count(tick, requests as f32, facts.start_s);
         self.idle_ticks = match tally.requests {
@@ -206,11 +251,36 @@ impl Autoscaler {
             requests: tally.requests,
             missed: tally.missed,
             in_flight: open + held,
+            late: tally.late(missed),
         }
     }
 
     /// The number of replicas after that tick. Without a network, the reactive rule decides.
     pub fn decide(&mut self, review: &Review, network: Option<&Network>) -> Decision {
-        (self.scaler).decide(network, &review.terms, &review.sight, &review.situation)
+        let (terms, now) = (&review.terms, &review.situation);
+        let mut decision = self.scaler.decide(network, terms, &review.sight, now);
+        let tolerance = if decision.basis == Basis::Learned {
+            MISS_TOLERANCE.1
+        } else {
+            MISS_TOLERANCE.0
+        };
+        let floor = self
+            .miss_floor
+            .update(now, review.late, tolerance * terms.budget);
+        self.mean_in_flight += (review.in_flight - self.mean_in_flight) / MINUTE as f64;
+        if decision.basis == Basis::Idle {
+            return decision;
+        }
+        if !self.capacity.has_seen_concurrency() {
+            let busy = review.in_flight.max(self.mean_in_flight);
+            let serial = (busy / SERIAL_UTILISATION).ceil() as u32;
+            decision.replicas = decision
+                .replicas
+                .max(serial.min(now.wanted).min(terms.most));
+        }
+        if floor.min(terms.most) > decision.replicas {
+            (decision.replicas, decision.basis) = (floor.min(terms.most), Basis::Misses);
+        }
+        decision
     }
 }

@@ -5,10 +5,13 @@
 //!
 //! That is only an estimate, which is too high where prompts are the bottleneck. What replicas have delivered while requests were
 //! queueing is their capacity whatever the bottleneck, and replaces the estimate once there is enough of it.
+//! A server with few slots is recognised without a lasting queue, and credited with no more than those complete.
 //!
 //! All that holds for one mix of requests. When requests become much dearer or cheaper, the measurement starts again.
 
 use serde::{Deserialize, Serialize};
+
+use crate::slots::SlotEstimator;
 
 /// The newest so many requests of a crowd count.
 const MOST_REQUESTS: f64 = 400.0;
@@ -27,6 +30,8 @@ const JUMP: (f64, f64) = (3.0, 20.0);
 const CAP: (f64, f64) = (10.0, 1.5);
 /// Requests that saturated replicas must have delivered, and the number of newest ones that count.
 const SATURATED: (f64, f64) = (30.0, 4_000.0);
+/// Requests that must have shared a replica before it counts as serving them in parallel.
+const MIN_SHARED: f64 = 40.0;
 /// Their time fades faster than their number by this power, so that a capacity that was measured too low is tried again.
 const OPTIMISM: f64 = 1.2;
 /// The short requests of a burst end first, and the long ones last. So every sample spans so many times the peak of in-flight requests.
@@ -58,6 +63,8 @@ pub struct Capacity {
     /// Requests that saturated replicas have delivered, and the replica-seconds that this took.
     #[serde(default)]
     saturated: (f64, f64),
+    #[serde(default)]
+    pub(crate) slots: SlotEstimator,
     #[serde(skip)]
     drift: Drift,
     /// The recent peak of in-flight requests at all replicas together.
@@ -101,6 +108,8 @@ impl Drift {
 pub struct Measure {
     /// Requests a minute.
     pub each: f64,
+    /// The part of `each` that was measured, without what is assumed of an unsaturated replica.
+    pub observed: f64,
     /// Open requests that it was seen to take in time, or is assumed to.
     pub at_once: f64,
     /// Share that is late in the smallest crowd: more replicas do not help these.
@@ -126,9 +135,10 @@ impl Capacity {
             let least = each_s * f64::from(requests);
             let expected = seconds.clamp(least, (least * growth).max(least));
             if (self.drift).add(f64::from(requests), seconds, expected, self.peak_open) {
-                (self.crowds, self.saturated) = Default::default();
+                (self.crowds, self.saturated, self.slots) = Default::default();
             }
         }
+        self.slots.record(size, f64::from(requests), seconds);
         let at = self.crowds.partition_point(|crowd| crowd.size < size);
         if self.crowds.get(at).is_none_or(|crowd| crowd.size != size) {
             self.crowds.insert(
@@ -169,6 +179,12 @@ impl Capacity {
         (!self.crowds.is_empty()).then(|| sum(|crowd| crowd.seconds) / sum(|crowd| crowd.requests))
     }
 
+    /// True once enough requests have shared a replica to tell whether it serves them in parallel.
+    pub(crate) fn has_seen_concurrency(&self) -> bool {
+        let shared = self.crowds.iter().filter(|crowd| crowd.size > 1);
+        shared.map(|crowd| crowd.requests).sum::<f64>() >= MIN_SHARED
+    }
+
     /// The share that is late whatever the crowd: the lowest among the smallest crowds taken together.
     fn late_alone(&self) -> f64 {
         let shares = self
@@ -184,6 +200,7 @@ impl Capacity {
     /// Keeps this share of what was seen, so that a crowd that was once too much is tried again.
     pub fn fade(&mut self, share: f64) {
         self.peak_open *= share;
+        self.slots.review(share);
         let (requests, seconds) = self.saturated;
         self.saturated = match requests * share < SATURATED.0 {
             true => (requests * share, seconds * share),
@@ -231,20 +248,23 @@ impl Capacity {
                 has_more = rate / before > growth.powf(0.3);
             }
         }
+        let slot_rate = self.slots.throughput();
         let hope = match gpu_busy {
-            _ if !has_more => 1.0,
+            _ if !has_more || slot_rate.is_some() => 1.0,
             Some(busy) if busy > 0.6 => HOPE.1,
             _ => HOPE.0,
         };
         let hope = limit.map_or(hope, |limit| (f64::from(limit) / size).clamp(1.0, hope));
         let (delivered, seconds) = self.saturated;
-        let rate = if delivered >= SATURATED.0 {
-            delivered / seconds
+        let (rate, assumed) = if delivered >= SATURATED.0 {
+            (delivered / seconds, 1.0)
         } else {
-            best * hope
+            (slot_rate.map_or(best, |most| best.min(most)), hope)
         };
+        let observed = 60.0 * rate;
         let measure = Measure {
-            each: 60.0 * rate,
+            each: observed * assumed,
+            observed,
             at_once: size * hope,
             late_alone,
         };

@@ -11,11 +11,13 @@ pub mod autoscaler;
 pub mod capacity;
 pub mod forecast;
 pub mod history;
+mod misses;
 pub mod network;
 pub mod observer;
 pub mod random;
 mod ridge;
 pub mod scaler;
+mod slots;
 pub mod twin;
 
 /// Requests are counted, and replicas decided, so often.

@@ -94,6 +94,8 @@ pub enum Basis {
     Idle,
     /// Requests have queued and missed the target for a while.
     Backlog,
+    /// With fewer replicas, requests kept missing the target, though no queue lasted.
+    Misses,
 }
 
 /// A number of replicas, with its reasons.

@@ -217,6 +217,8 @@ pub enum Request {
     Route(Box<crate::GatewayReport>),
     /// Add or delete a key to a user's services.
     ChangeKey(berth_types::AccessKey),
+    /// Change an API key's scope or expiry.
+    UpdateKey(berth_types::gateway::KeyUpdate),
     /// The keys of a user.
     ListKeys {
         /// Whose.

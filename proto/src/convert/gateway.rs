@@ -2,7 +2,7 @@
 
 use berth_api::gateway::{Answered, Counts};
 use berth_api::{GatewayReport, Request, Response};
-use berth_types::gateway::{Endpoint, KeyUsage, Route, TokenCounts};
+use berth_types::gateway::{Endpoint, KeyUpdate, KeyUsage, Route, TokenCounts};
 use berth_types::{AccessKey, ApiError, Epoch, JobId, Routes, ServiceName};
 
 use super::response::unexpected;
@@ -64,6 +64,17 @@ impl From<v1::AccessKey> for AccessKey {
             services: k.services,
             expires_ms: k.expires_ms,
             used_ms: k.used_ms,
+        }
+    }
+}
+
+impl From<v1::UpdateKeyRequest> for KeyUpdate {
+    fn from(request: v1::UpdateKeyRequest) -> Self {
+        Self {
+            user: request.user,
+            name: request.name,
+            services: request.scope.map(|scope| scope.services),
+            expires_ms: request.expiry.map(|expiry| expiry.expires_ms),
         }
     }
 }

@@ -46,6 +46,7 @@ impl From<&ServiceSpec> for v1::ServiceSpec {
             within_ms: Some(s.within_ms),
             in_place: s.in_place,
             max_concurrency: s.max_concurrency,
+            files_digest: s.files_digest,
         }
     }
 }
@@ -65,6 +66,7 @@ impl From<v1::ServiceSpec> for ServiceSpec {
             within_ms: s.within_ms.unwrap_or(default.within_ms),
             in_place: s.in_place,
             max_concurrency: s.max_concurrency,
+            files_digest: s.files_digest,
         }
     }
 }
@@ -85,6 +87,7 @@ impl From<&ServiceView> for v1::ServiceStatus {
             last_replica: s.last_replica.map(|job| job.0),
             models: s.models.clone(),
             urls: s.urls.clone(),
+            last_restart_cause: s.last_restart_cause.clone(),
             traffic: s.traffic.map(|t| v1::Traffic {
                 span_ms: t.span_ms,
                 requests: t.requests,
@@ -111,6 +114,7 @@ impl From<v1::ServiceStatus> for ServiceView {
             last_replica: s.last_replica.map(JobId),
             models: s.models,
             urls: s.urls,
+            last_restart_cause: s.last_restart_cause,
             traffic: s.traffic.map(|t| Traffic {
                 span_ms: t.span_ms,
                 requests: t.requests,

@@ -193,6 +193,19 @@ impl AccessKey {
     }
 }
 
+/// A change to an API key's scope or expiry. The secret stays the same.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyUpdate {
+    /// The key's owner.
+    pub user: String,
+    /// The key's name.
+    pub name: String,
+    /// The new [`AccessKey::services`]; unchanged if `None`.
+    pub services: Option<Vec<String>>,
+    /// The new [`AccessKey::expires_ms`]; unchanged if `None`.
+    pub expires_ms: Option<Option<u64>>,
+}
+
 /// All that a gateway needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Routes {

@@ -59,6 +59,9 @@ pub struct ServiceSpec {
     /// Most in-flight requests at one replica; gateways measure a limit if `None`.
     #[serde(default)]
     pub max_concurrency: Option<u32>,
+    /// Identifies the code and weights that replicas load, including the upload. Only versions with equal digests share replicas.
+    #[serde(default)]
+    pub files_digest: Option<u64>,
 }
 
 impl Default for ServiceSpec {
@@ -74,6 +77,7 @@ impl Default for ServiceSpec {
             within_ms: 10_000,
             in_place: false,
             max_concurrency: None,
+            files_digest: None,
         }
     }
 }
@@ -181,6 +185,9 @@ pub struct ServiceView {
     pub urls: Vec<String>,
     /// `None` while no gateway counts.
     pub traffic: Option<Traffic>,
+    /// Why a replica was last restarted; empty if none was.
+    #[serde(default)]
+    pub last_restart_cause: String,
 }
 
 impl ServiceView {
@@ -304,6 +311,16 @@ impl ServiceSpec {
             "a replica has a fixed size",
             hint,
         );
+    }
+}
+
+impl JobSpec {
+    /// The spec without its [`ServiceSpec::files_digest`]; `None` if it has no digest.
+    pub fn without_files_digest(&self) -> Option<Self> {
+        self.service.as_ref()?.files_digest?;
+        let mut spec = self.clone();
+        std::sync::Arc::make_mut(spec.service.as_mut()?).files_digest = None;
+        Some(spec)
     }
 }
 

@@ -335,6 +335,7 @@ fn since(request: &Request) -> u32 {
         Request::ListServices
         | Request::Route(_)
         | Request::ChangeKey(_)
+        | Request::UpdateKey(_)
         | Request::ListKeys { .. }
         | Request::ListPods(_)
         | Request::ReportPods(_)

@@ -262,6 +262,7 @@ impl Leader<'_> {
             Request::ChangeSecret(change) => Ok(Command::ChangeSecret(change.clone())),
             Request::ResealScript(script) => Ok(Command::ResealScript(script.clone())),
             Request::ChangeKey(key) => Ok(Command::Serve(ServiceOrder::ChangeKey(key.clone()))),
+            Request::UpdateKey(key) => Ok(Command::Serve(ServiceOrder::UpdateKey(key.clone()))),
             Request::ReportPods(report) => Ok(Command::RecordPods(report.clone())),
             Request::RecordSupply(note) => Ok(Command::RecordSupply(note.clone())),
             _ => return about_certificates(request).map(Ok),

@@ -9,6 +9,7 @@ mod load;
 mod minutes;
 mod outcomes;
 mod reservations;
+mod updates;
 mod usage;
 mod words;
 
@@ -109,6 +110,7 @@ impl Leader<'_> {
             self.look_at_loads();
             self.judge_replicas();
             self.release_idle_replicas();
+            self.unblock_updates();
             self.record_key_usage();
         }
         self.scale_services();

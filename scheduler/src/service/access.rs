@@ -62,6 +62,8 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ),
     // Submitters: their own.
     ("/berth.v1.Services/ChangeKey", SUBMITTER),
+    ("/berth.v1.Services/UpdateKey", SUBMITTER),
+    ("/berth.v1.Services/DeleteKey", SUBMITTER),
     ("/berth.v1.Services/ListKeys", SUBMITTER),
     // Submitters: their own.
     ("/berth.v1.Messages/Subscribe", SUBMITTER),
@@ -128,6 +130,10 @@ pub(crate) const ACCESS: &[(&str, Access)] = &[
     ("/berth.v1.Security/Revoke", ADMIN),
     ("/grpc.health.v1.Health/Check", Access::Certified),
     ("/grpc.health.v1.Health/Watch", Access::Certified),
+    (
+        "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+        Access::Certified,
+    ),
     (
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         Access::Certified,
@@ -211,6 +217,7 @@ mod tests {
             berth_proto::DESCRIPTORS,
             tonic_health::pb::FILE_DESCRIPTOR_SET,
             tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+            tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
         ];
         let mut calls = BTreeSet::new();
         for set in sets {

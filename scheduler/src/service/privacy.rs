@@ -170,6 +170,7 @@ impl Onlooker {
             job.reason_text
                 .truncate(job.reason_text.find(';').unwrap_or(job.reason_text.len()));
             service.models.clear();
+            service.last_restart_cause.clear();
             for replica in &mut service.replicas {
                 (replica.address, replica.text) = Default::default();
             }
@@ -252,6 +253,7 @@ fn outline(spec: &JobSpec) -> JobSpec {
             Arc::new(berth_types::ServiceSpec {
                 ready: berth_types::Check::Port,
                 live: None,
+                files_digest: None,
                 ..service.clone()
             })
         }),

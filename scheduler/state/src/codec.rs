@@ -232,7 +232,9 @@ pub fn decode_finished(bytes: &[u8]) -> Result<FinishedJob, CodecError> {
 /// 0.1.0, for a spec that they know.
 pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
     // Sealed twice, a parcel is not the same.
-    let bare = spec.without_parcel();
+    let bare = spec
+        .without_parcel()
+        .or_else(|| spec.without_files_digest());
     let spec = bare.as_ref().unwrap_or(spec);
     let known = spec.without_settings();
     let known = known.as_ref().unwrap_or(spec);
@@ -332,7 +334,14 @@ fn as_of_version_7(s: &berth_types::JobSpec, bytes: Vec<u8>) -> Vec<u8> {
 
 /// The same of a workflow.
 pub fn workflow_hash(workflow: &berth_types::Workflow) -> u128 {
-    short_hash(&berth_codec::to_vec(Layout::Growing, workflow))
+    // Files may have changed since the first try, for example by the workflow's own jobs.
+    let mut workflow = workflow.clone();
+    for job in &mut workflow.jobs {
+        if let Some(spec) = job.spec.without_files_digest() {
+            job.spec = Arc::new(spec);
+        }
+    }
+    short_hash(&berth_codec::to_vec(Layout::Growing, &workflow))
 }
 
 pub(crate) fn short_hash(bytes: &[u8]) -> u128 {

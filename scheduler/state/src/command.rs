@@ -424,6 +424,10 @@ pub enum ServiceOrder {
     SetCanary(JobId, bool),
     /// A new version fails its requests, for this reason, so the one before goes on.
     RollBack(JobId, String),
+    /// Changes an API key's scope or expiry.
+    UpdateKey(berth_types::gateway::KeyUpdate),
+    /// A replica has failed its liveness probe, and runs on only for its requests in flight. It gets a successor meanwhile.
+    RecordUnresponsive(JobId, Epoch),
 }
 
 /// Jobs that are accepted together.
@@ -602,6 +606,7 @@ impl ServiceOrder {
             | Self::SetCanary(..)
             | Self::RollBack(..) => REQUESTS_SINCE,
             Self::Replace(_) => GUARANTEES_SINCE,
+            Self::UpdateKey(_) | Self::RecordUnresponsive(..) => RELEASE_0_5,
             _ => RELEASE_0_3,
         }
     }

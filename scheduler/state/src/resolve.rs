@@ -350,11 +350,22 @@ fn name_components(state: &State, spec: &mut JobSpec) -> Result<(), Vec<Fault>> 
     Ok(())
 }
 
-/// The time limit of a job that has none of its own: its queue's default, within what its QOS or team allows.
+/// The time limit of a job that has none of its own: its queue's default, within what its QOS or team allows. A service is meant to run
+/// until it is cancelled, so only maximums apply to it.
 fn default_time_of(state: &State, spec: &JobSpec) -> u64 {
+    let takes_default = match JobKind::of(spec) {
+        JobKind::Command | JobKind::Script | JobKind::Allocation | JobKind::Pods => true,
+        JobKind::Service => state.cluster_version < crate::command::RELEASE_0_5,
+    };
     let queues = (0..spec.groups.len()).filter_map(|group| state.terms_in(spec.names_of(group).1));
     let of_queue = (state.terms_of(spec).into_iter().chain(queues))
-        .map(|(_, terms)| default_time_ms(terms))
+        .map(|(_, terms)| {
+            if takes_default {
+                default_time_ms(terms)
+            } else {
+                terms.time_limit_ms
+            }
+        })
         .find(|ms| *ms > 0);
     let longest = state.longest_time(spec).map(|(_, ms)| ms);
     of_queue.into_iter().chain(longest).min().unwrap_or(0)

@@ -4,6 +4,7 @@
 mod backup;
 mod certificates;
 mod gangs;
+mod keys;
 mod metrics;
 mod one_master;
 mod refusals;

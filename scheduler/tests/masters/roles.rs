@@ -31,6 +31,8 @@ const MAY: &[(&str, &str)] = &[
     ("/berth.v1.Services/List", "asvp"),
     ("/berth.v1.Services/Route", "ag"),
     ("/berth.v1.Services/ChangeKey", "as"),
+    ("/berth.v1.Services/UpdateKey", "as"),
+    ("/berth.v1.Services/DeleteKey", "as"),
     ("/berth.v1.Services/ListKeys", "as"),
     ("/berth.v1.Messages/Subscribe", "as"),
     ("/berth.v1.Messages/GetSubscription", "as"),
@@ -91,6 +93,10 @@ const MAY: &[(&str, &str)] = &[
     ("/grpc.health.v1.Health/Check", "asvnmgpb"),
     ("/grpc.health.v1.Health/Watch", "asvnmgpb"),
     (
+        "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+        "asvnmgpb",
+    ),
+    (
         "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         "asvnmgpb",
     ),
@@ -102,6 +108,7 @@ fn calls() -> BTreeSet<String> {
         berth_proto::DESCRIPTORS,
         tonic_health::pb::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
+        tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     ];
     let mut calls = BTreeSet::new();
     for set in sets {

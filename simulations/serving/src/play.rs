@@ -225,7 +225,7 @@ impl Run<'_> {
         self.holds.clear();
         let counts = self.balancer.report(self.now, &mut self.holds);
         autoscaler.count(&counts);
-        autoscaler.look(self.balancer.in_flight(), counts.held);
+        autoscaler.look(self.holds.iter().map(|replica| replica.open), counts.held);
         if counts.held > 0 && self.fleet.wanted == 0 {
             self.resize(1);
         }
@@ -246,6 +246,7 @@ impl Run<'_> {
         Facts {
             range: self.setup.range,
             budget: self.setup.budget,
+            within_s: self.setup.within as f64 / SECOND as f64,
             start_s: (self.setup.start as f64 / SECOND as f64).max(1.0),
             ready,
             wanted: self.fleet.wanted,

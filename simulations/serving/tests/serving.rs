@@ -1,11 +1,12 @@
 //! The balancer and the autoscaler together, on requests of the tests' own making.
 
 use berth_routing::SECOND;
-use berth_scaling::autoscaler::{Autoscaler, Review};
+use berth_scaling::autoscaler::{Autoscaler, Facts, Review};
 use berth_scaling::network::Network;
 use berth_scaling::random::Random;
 use berth_serving::scalers::{Demand, Workload};
 use berth_serving::{BLOCK_TOKENS, Request, Router, Server, Setup, by_rule, play};
+use berth_types::gateway::{Answered, Counts};
 
 const SERVER: Server = Server {
     slots: 4,
@@ -101,6 +102,88 @@ fn a_load_gets_its_replicas_whatever_came_before_and_gives_them_back() {
             "{night:?}: {day:?}"
         );
         assert!(evening.0 < 1.5, "{night:?}: {evening:?}");
+    }
+}
+
+/// The outcome of a steady load on a server with one slot and 120 requests a minute, and its last measured capacity.
+fn on_serial_server(
+    rate: f64,
+    within_ms: u64,
+    has_equal_lengths: bool,
+) -> (berth_serving::Outcome, f64) {
+    let mut requests = poisson(&[(1_500, rate, 26)]);
+    if has_equal_lengths {
+        requests.iter_mut().for_each(|request| request.output = 26);
+    }
+    let setup = Setup {
+        server: Server { slots: 1, ..SERVER },
+        within: within_ms * 1_000,
+        first: 2 * rate as u32,
+        ..setup((1, 64), 300..1_500)
+    };
+    let mut capacity = 0.0;
+    let outcome = play(
+        &setup,
+        requests.into_iter(),
+        Autoscaler::default(),
+        |autoscaler, tick, review| {
+            capacity = review.terms.each;
+            by_rule(autoscaler, tick, review)
+        },
+    );
+    (outcome, capacity)
+}
+
+#[test]
+fn a_serial_server_is_credited_with_what_it_completes() {
+    for (rate, has_equal_lengths) in [(1.5, true), (6.0, true), (6.0, false), (20.0, false)] {
+        let (outcome, capacity) = on_serial_server(rate, 2_000, has_equal_lengths);
+        assert!(
+            (105.0..125.0).contains(&capacity) && outcome.missed < 0.01,
+            "{rate}: {capacity} {outcome:?}"
+        );
+    }
+}
+
+#[test]
+fn sustained_misses_add_replicas_without_a_backlog() {
+    // The load fills three replicas, and a request misses if it waits at all.
+    let (outcome, _) = on_serial_server(6.0, 100, false);
+    assert!(
+        outcome.missed < 0.02 && 3.0 * outcome.replica_hours < 11.0,
+        "{outcome:?}"
+    );
+}
+
+#[test]
+fn failed_requests_add_no_replicas() {
+    for (answered, expected) in [(80, 2), (100, 3)] {
+        let mut autoscaler = Autoscaler::default();
+        let facts = Facts {
+            range: (2, 8),
+            budget: 0.01,
+            within_s: 1.0,
+            ready: 2,
+            wanted: 2,
+            ..Facts::default()
+        };
+        let answered = vec![Answered {
+            requests: answered,
+            late: 0,
+            busy_us: 100_000 * u64::from(answered),
+        }];
+        let counts = Counts {
+            requests: 100,
+            missed: 20,
+            answered,
+            ..Counts::default()
+        };
+        let decisions = (0..12).map(|tick| {
+            autoscaler.count(&counts);
+            let review = autoscaler.review(tick, &facts);
+            by_rule(&mut autoscaler, tick, &review)
+        });
+        assert_eq!(decisions.max(), Some(expected));
     }
 }
 

@@ -58,6 +58,7 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
         resolve_in_job(&client, spec).await?;
     }
     upload::send(&client, specs(&mut workflow), args.yes).await?;
+    crate::commands::services::submission::add_digests(&mut workflow, &args.file);
     let accepted = client.submit_workflow(args.key, &workflow).await;
     let mut accepted = accepted.inspect_err(|error| tell_fate(&workflow, error))?;
     environment::warn_of_missing(workflow.jobs.iter().map(|job| &*job.spec));
@@ -73,6 +74,7 @@ pub(crate) async fn submit(context: &Context, args: Submit) -> Outcome {
     let submitted = accepted.jobs.iter().zip(&workflow.jobs);
     let submitted = submitted.map(|(id, job)| (*id, &*job.spec)).collect();
     super::shared_checkpoints::warn(&client, submitted).await;
+    crate::commands::services::submission::explain(&client, &workflow, &accepted.jobs).await;
     if !(args.wait || args.logs) {
         return Ok(0);
     }

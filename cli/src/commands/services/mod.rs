@@ -2,6 +2,7 @@
 
 pub(super) mod gateway;
 pub(super) mod keys;
+pub(super) mod submission;
 
 use std::time::{Duration, Instant};
 

@@ -22,6 +22,7 @@ pub(super) fn spec() -> ServiceSpec {
         within_ms: 2,
         in_place: true,
         max_concurrency: Some(3),
+        files_digest: Some(u64::MAX),
     }
 }
 
@@ -36,6 +37,7 @@ pub(super) fn view() -> ServiceView {
     };
     ServiceView {
         wanted: 2,
+        last_restart_cause: "replica 4: task 0 exited 1".into(),
         replicas: ReplicaState::ALL.map(replica).into(),
         last_replica: Some(JobId(2)),
         models: vec!["org/model".into()],

@@ -1,6 +1,6 @@
 //! Agents check replicas and roles, and the log has what they find.
 
-use berth_state::command::{Command, ServiceOrder};
+use berth_state::command::{Command, RELEASE_0_5, ServiceOrder};
 use berth_state::{Concern, Job, ports_of};
 use berth_types::service::{MAX_MODEL_BYTES, MAX_MODELS};
 use berth_types::units::exact_duration;
@@ -159,7 +159,9 @@ impl Leader<'_> {
             self.services.passed.insert((key.job, key.epoch));
             self.begin_canary(job);
         }
+        let is_dead = matches!(readiness, Readiness::Dead(_));
         let readiness = (self.services).defer_death(job, readiness, self.clock.steady_ms);
+        let is_deferred = is_dead && !matches!(readiness, Readiness::Dead(_));
         let TaskKey { job, epoch, .. } = key;
         let order = ServiceOrder::RecordReadiness {
             job,
@@ -167,5 +169,9 @@ impl Leader<'_> {
             readiness,
         };
         self.proposals.push(Command::Serve(order), None);
+        if is_deferred && state.cluster_version >= RELEASE_0_5 {
+            let order = ServiceOrder::RecordUnresponsive(job, epoch);
+            self.proposals.push(Command::Serve(order), None);
+        }
     }
 }

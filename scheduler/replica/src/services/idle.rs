@@ -48,7 +48,7 @@ fn workers_without(group: &GroupSpec, node: &Node, replicas: &[&Job]) -> u64 {
 }
 
 /// The idle replicas without which a waiting one would fit; none if they do not suffice. `spare` is how many each service can lose.
-fn in_the_way<'s>(
+pub(super) fn in_the_way<'s>(
     state: &State,
     waiting: &Job,
     idle: &[&'s Job],
@@ -138,7 +138,7 @@ impl Leader<'_> {
     }
 
     /// A replica of a service that waits for GPUs, and whether it waits for the quota of its queue.
-    fn blocked_replica<'s>(&'s self, name: &ServiceName) -> Option<(&'s Job, bool)> {
+    pub(super) fn blocked_replica<'s>(&'s self, name: &ServiceName) -> Option<(&'s Job, bool)> {
         let (_, service) = self.state.versions(name).pop()?;
         let mut replicas = self.state.replicas_of(service);
         let job = replicas.find(|job| job.is_pending() && job.spec.min_milligpu() > 0)?;

@@ -74,6 +74,8 @@ pub(super) struct Load {
     autoscaler: Autoscaler,
     /// The version that the capacity was measured on.
     measured_on: JobId,
+    /// The latency target at the last tick.
+    within_ms: Option<u64>,
     by_minute: Minutes,
     /// The artifact that decides, and its weights for this service. Without any, the forecast decides alone.
     weights: Option<(String, Network)>,
@@ -102,6 +104,7 @@ impl Load {
         Self {
             autoscaler,
             measured_on: learnt.job,
+            within_ms: None,
             by_minute: Minutes::read(state, name),
             weights: None,
             tick: now_ms / TICK_MS,
@@ -114,6 +117,19 @@ impl Load {
     /// True if the service was asked anything in the last minute.
     pub(super) fn has_traffic(&self) -> bool {
         (self.counts.iter().take(MINUTE + 1)).any(|(requests, _)| *requests > 0)
+    }
+
+    /// The replicas that the recent load needs, whatever the service's range; `None` until that is measured.
+    pub(super) fn needed_replicas(&self) -> Option<u32> {
+        let (decision, terms, measure) = self.last.filter(|_| self.counts.len() > MINUTE / 2)?;
+        match (measure, decision.basis) {
+            (_, Basis::Idle) => Some(0),
+            (_, Basis::Backlog | Basis::Misses) => None,
+            (None, _) => (!self.has_traffic()).then_some(0),
+            (Some(measure), _) => {
+                Some((f64::from(decision.band.1) * terms.each / measure.observed).ceil() as u32)
+            }
+        }
     }
 
     pub(super) fn view(&self, held: u32) -> LoadView {
@@ -199,7 +215,7 @@ impl Leader<'_> {
     /// A service without replicas gets one as soon as a request waits.
     pub(super) fn count(&mut self, counts: &Counts) {
         let (name, now_ms) = (&counts.service, self.now_ms);
-        let Some((job, service)) = self.state.versions(name).pop() else {
+        let Some((job, service)) = self.state.scaled_version(name) else {
             return;
         };
         let load = self.services.loads.entry(name.clone());
@@ -223,8 +239,8 @@ impl Leader<'_> {
         for (name, load) in &mut self.services.loads {
             let versions = self.state.versions(name).into_iter();
             let replicas = versions.flat_map(|(_, service)| &service.replicas);
-            let open = replicas.fold(0u32, |sum, id| sum.saturating_add(gateways.open(*id)));
-            load.autoscaler.look(open, gateways.held(name));
+            load.autoscaler
+                .look(replicas.map(|id| gateways.open(*id)), gateways.held(name));
         }
     }
 
@@ -269,22 +285,43 @@ impl Leader<'_> {
 
     fn end_tick(&mut self, name: &ServiceName, load: &mut Load, tick: u64) {
         let versions = self.state.versions(name);
-        let Some((job, service, spec)) =
-            (versions.last()).and_then(|(job, own)| Some((job, own, job.spec.service.as_ref()?)))
+        let Some((job, service, spec)) = self
+            .state
+            .scaled_version(name)
+            .and_then(|(job, own)| Some((job, own, job.spec.service.as_ref()?)))
         else {
             return;
         };
         load.counts.push_front((0, 0));
         load.counts.truncate(HOUR);
         let start_ms = versions.iter().rev().find_map(|(_, own)| own.start_ms);
-        if service.is_proven() && std::mem::replace(&mut load.measured_on, job.id) != job.id {
+        // Replicas that are older than their service were adopted, and are as fast as before.
+        let has_adopted = service.replicas.first().is_some_and(|id| *id < job.id);
+        let has_new_target = load
+            .within_ms
+            .replace(spec.within_ms)
+            .is_some_and(|ms| ms != spec.within_ms);
+        if service.is_proven()
+            && std::mem::replace(&mut load.measured_on, job.id) != job.id
+            && (!has_adopted || has_new_target)
+        {
             load.autoscaler.capacity.fade(KEPT);
         }
         load.choose_weights(self.state, job, name);
         let (ready, [gpu_percent, gpu_milliwatts]) =
             self.replicas_at_work(versions.iter().map(|(_, own)| *own));
+        // While versions share the load, the measured capacity is that of neither, and no reason to scale down.
+        let is_rolling = versions
+            .iter()
+            .any(|(_, older)| older.begun < service.begun);
+        let least = match is_rolling && !self.is_stalled(name) {
+            true => service.wanted,
+            // An old version may have released replicas below its minimum.
+            false => spec.min_replicas.min(service.wanted),
+        };
         let facts = Facts {
-            range: (spec.min_replicas, spec.max_replicas),
+            range: (least.min(spec.max_replicas), spec.max_replicas),
+            within_s: spec.within_ms as f64 / 1_000.0,
             budget: spec.budget(),
             start_s: start_ms.unwrap_or(120_000).max(1_000) as f64 / 1_000.0,
             ready,

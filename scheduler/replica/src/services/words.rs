@@ -14,6 +14,7 @@ pub(super) fn because(decision: &Decision, terms: &Terms) -> String {
     let seen = match decision.basis {
         Basis::Idle => return "no request has come for a while, and none is expected".to_owned(),
         Basis::Backlog => return "requests keep queueing and missing the target".to_owned(),
+        Basis::Misses => return "with fewer replicas, requests kept missing the target".to_owned(),
         Basis::Learned => {
             format!("{expected:.1} are forecast for when a new one is ready, in {start}")
         }
@@ -39,6 +40,10 @@ pub(super) fn evidence(load: &LoadView, spec: &ServiceSpec) -> Vec<String> {
     };
     lines.push(because(decision, terms));
     lines.push(match measure {
+        Some(measure) if measure.observed < measure.each => format!(
+            "a replica serves about {:.0} requests a minute; none was seen saturated, so {:.0} are assumed, {:.0} at once",
+            measure.observed, measure.each, measure.at_once
+        ),
         Some(measure) => format!(
             "a replica serves about {:.0} requests a minute, {:.0} at once",
             measure.each, measure.at_once
@@ -50,7 +55,7 @@ pub(super) fn evidence(load: &LoadView, spec: &ServiceSpec) -> Vec<String> {
         lines.push(format!("{percent:.0}% are late even on an otherwise idle replica: more replicas cannot meet the target"));
     }
     let who = match decision.basis {
-        Basis::Idle | Basis::Backlog => return lines,
+        Basis::Idle | Basis::Backlog | Basis::Misses => return lines,
         Basis::Learned => "the learned policy".to_owned(),
         Basis::Rule => "the learned policy is not live, so the reactive rule".to_owned(),
         Basis::Guard => {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, TaskEvent};
-use berth_api::gateway::Counts;
+use berth_api::gateway::{Answered, Counts};
 use berth_api::{GatewayReport, Request, Response};
 use berth_replica::Input;
 use berth_types::gateway::{Endpoint, KeyUsage, TokenCounts};
@@ -18,6 +18,9 @@ struct Site {
     endpoints: Vec<Endpoint>,
     /// The service whose requests wait.
     asked: Option<&'static str>,
+    /// The durations in each report.
+    answered: Option<Answered>,
+    files_digest: Option<u64>,
 }
 
 fn name(name: &str) -> ServiceName {
@@ -42,6 +45,8 @@ impl Site {
             serial: 0,
             endpoints: Vec::new(),
             asked: None,
+            answered: None,
+            files_digest: None,
         }
     }
 
@@ -49,6 +54,7 @@ impl Site {
         let service = ServiceSpec {
             min_replicas,
             max_replicas,
+            files_digest: self.files_digest,
             ..ServiceSpec::default()
         };
         let mut spec = JobSpec {
@@ -89,6 +95,7 @@ impl Site {
                 service: name(self.asked.unwrap_or("chat")),
                 requests: holds.iter().map(|one| one.succeeded + one.failed).sum(),
                 held: self.asked.is_some().into(),
+                answered: self.answered.into_iter().collect(),
                 ..Counts::default()
             };
             self.report(GatewayReport {
@@ -98,6 +105,22 @@ impl Site {
             });
             self.cluster.obey(1);
         }
+    }
+
+    /// Reports a probe's verdict on the first replica.
+    fn probe(&mut self, readiness: Readiness) {
+        for session in [1, 2] {
+            let events = vec![TaskEvent::Readiness(key(JobId(2), 1, 0), readiness.clone())];
+            let report = AgentReport {
+                full_inventory: false,
+                events,
+            };
+            let leader = self.cluster.leader();
+            self.cluster
+                .inputs
+                .push_back((leader, Input::AgentReport { session, report }));
+        }
+        self.cluster.run(100);
     }
 
     /// Job and attempt of each ready replica.
@@ -162,31 +185,19 @@ fn a_version_that_is_ready_and_fails_its_requests_is_rolled_back() {
 fn a_replica_that_is_too_busy_for_its_probe_finishes_its_request_first() {
     for revives in [true, false] {
         let mut site = Site::new();
-        site.submit("chat", (1, 1), 1);
+        site.submit("chat", (1, 1), 2);
+        // No successor finds a GPU.
+        site.cluster.submit(site.cluster.leader(), gang(2));
         site.pass(6, |one| one.open = 1);
         let busy = site.endpoints.clone();
-        let tell = |site: &mut Site, readiness: Readiness| {
-            for session in [1, 2] {
-                let events = vec![TaskEvent::Readiness(key(JobId(2), 1, 0), readiness.clone())];
-                let report = AgentReport {
-                    full_inventory: false,
-                    events,
-                };
-                let leader = site.cluster.leader();
-                site.cluster
-                    .inputs
-                    .push_back((leader, Input::AgentReport { session, report }));
-            }
-            site.cluster.run(100);
-        };
-        tell(&mut site, Readiness::Dead("no answer".into()));
+        site.probe(Readiness::Dead("no answer".into()));
         for _ in 0..60 {
             site.endpoints.clone_from(&busy);
             site.pass(1, |one| one.open = 1);
         }
         assert!(site.ready().is_empty() && site.cluster.job(JobId(2)).past.is_empty());
         if revives {
-            tell(&mut site, Readiness::Ready(Vec::new()));
+            site.probe(Readiness::Ready(Vec::new()));
         }
         site.pass(20, |_| ());
         assert_eq!(site.ready(), [(2, if revives { 1 } else { 2 })]);
@@ -240,4 +251,87 @@ fn a_batch_of_usage_counts_once_however_often_it_comes() {
         panic!("{answer:?}")
     };
     assert_eq!(report.keys, [row(2)]);
+}
+
+#[test]
+fn a_frozen_replica_gets_a_successor_while_its_request_is_open() {
+    let mut site = Site::new();
+    let service = site.submit("chat", (1, 1), 1);
+    site.pass(6, |one| one.open = 1);
+    let holds = vec![Endpoint {
+        open: 1,
+        ..site.endpoints[0].clone()
+    }];
+    site.probe(Readiness::Dead("no answer".into()));
+    for _ in 0..40 {
+        site.report(GatewayReport {
+            holds: holds.clone(),
+            ..GatewayReport::default()
+        });
+        site.cluster.obey(1);
+    }
+    assert_eq!(site.ready(), [(3, 1)]);
+    assert!(
+        site.cluster.job(JobId(2)).past.is_empty(),
+        "it may still answer"
+    );
+    site.pass(10, |_| ());
+    assert!(site.cluster.state().job(JobId(2)).is_none());
+    assert_eq!(site.cluster.job(service).restarts, 1);
+}
+
+#[test]
+fn an_update_on_a_full_cluster_takes_only_replicas_that_the_load_can_spare() {
+    // The old and the new count, the duration of a request, and whether the update gets through.
+    for (old, new, request_ms, completes) in [
+        (4, 2, 10, true),
+        (4, 2, 450, false),
+        (4, 4, 10, false),
+        (2, 4, 10, true),
+    ] {
+        let mut site = Site::new();
+        site.answered = Some(Answered {
+            requests: old,
+            late: 0,
+            busy_us: u64::from(old) * request_ms * 1_000,
+        });
+        site.submit("chat", (old, old), 1);
+        site.pass(45, works);
+        let update = site.submit("chat", (new, new), 1);
+        for _ in 0..45 {
+            site.pass(1, works);
+            assert!(site.ready().len() as u32 >= if completes { 2 } else { old });
+        }
+        let updated = site
+            .ready()
+            .iter()
+            .filter(|(job, _)| *job > update.0)
+            .count();
+        assert_eq!(
+            updated as u32,
+            if completes { new } else { 0 },
+            "{old} {new} {request_ms}"
+        );
+    }
+}
+
+#[test]
+fn an_unchanged_spec_replaces_the_replicas_even_after_scaling() {
+    let mut site = Site::new();
+    site.files_digest = Some(7);
+    site.submit("chat", (1, 1), 1);
+    site.pass(3, works);
+    let job = site.submit("chat", (2, 2), 1);
+    site.cluster.must(Request::Scale {
+        job,
+        group: None,
+        min_workers: 3,
+        max_workers: 3,
+        user: "ada".into(),
+    });
+    site.pass(3, works);
+    assert_eq!(site.ready(), [(2, 1), (4, 1), (5, 1)]);
+    site.submit("chat", (2, 2), 1);
+    site.pass(15, works);
+    assert_eq!(site.ready(), [(7, 1), (8, 1)]);
 }

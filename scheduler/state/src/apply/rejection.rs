@@ -216,6 +216,9 @@ pub enum Rejection {
     /// The key cannot be kept.
     #[error("{0}")]
     BadKey(Fault),
+    /// The user has no API key of the given name.
+    #[error("there is no API key of that name")]
+    NoSuchKey,
     /// The array has none of these elements.
     #[error("array {0} has no element {1}")]
     NoSuchElement(JobId, String),
@@ -323,6 +326,7 @@ impl Rejection {
                 "NO_SERVICE",
                 "`berth services` lists them",
             ),
+            Rejection::NoSuchKey => (NotFound, "KEY_NOT_FOUND", "`berth key list` shows yours"),
             Rejection::BadKey(_) => (
                 ErrorKind::InvalidArgument,
                 "KEY_INVALID",

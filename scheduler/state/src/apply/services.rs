@@ -1,5 +1,7 @@
 //! Services: what is said about them. `review` makes and cancels their replicas, and `replicas` follows each one's life.
 
+mod adoption;
+mod coverage;
 mod keys;
 mod replicas;
 mod review;
@@ -12,8 +14,8 @@ use berth_types::{JobId, JobSpec, Outcome, ServiceName};
 use super::Rejection;
 use super::attempts::lifecycle::by;
 use super::transition::{Transition, short};
-use crate::ServiceProgress;
-use crate::command::ServiceOrder;
+use crate::command::{RELEASE_0_5, ServiceOrder};
+use crate::{Job, ServiceProgress};
 
 pub(super) use replicas::pause_ms;
 
@@ -43,6 +45,10 @@ impl Transition<'_> {
                 Ok(())
             }
             ServiceOrder::ChangeKey(key) => self.change_key(key),
+            ServiceOrder::UpdateKey(update) => self.update_key(update),
+            ServiceOrder::RecordUnresponsive(replica, epoch) => {
+                self.record_unresponsive(*replica, *epoch)
+            }
             ServiceOrder::Replace(replica) => {
                 self.known_job(*replica)?;
                 self.replace_replica(*replica);
@@ -94,10 +100,27 @@ impl Transition<'_> {
         let (Some(spec), Some(service)) = (&job.spec.service, &job.service) else {
             return Err(Rejection::NoService(id));
         };
-        let (before, wanted) = (
-            service.wanted,
-            wanted.max(spec.min_replicas).min(spec.max_replicas),
-        );
+        let wanted = wanted.max(spec.min_replicas).min(spec.max_replicas);
+        let before = service.wanted;
+        self.change_wanted(id, (before, wanted), because);
+        // The next version takes over with the count that the load needs by then.
+        if let Some((old, new)) = self.pending_update(id).filter(|(old, _)| old.id == id)
+            && let Some(next) = self.service_mut(new.id)
+        {
+            next.wanted = coverage::inherited_count(&old.spec, wanted.max(1), &new.spec);
+        }
+        Ok(())
+    }
+
+    /// The serving version and the newest one of a service, while the newest has yet to pass.
+    fn pending_update(&self, id: JobId) -> Option<(Arc<Job>, Arc<Job>)> {
+        let name = ServiceName::of(&self.state.job(id)?.spec);
+        let (old, _) = self.state.scaled_version(&name)?;
+        let (new, _) = self.state.versions(&name).pop()?;
+        (old.id != new.id).then(|| (Arc::clone(old), Arc::clone(new)))
+    }
+
+    fn change_wanted(&mut self, id: JobId, (before, wanted): (u32, u32), because: &str) {
         if let Some(service) = self.service_mut(id).filter(|_| wanted != before) {
             service.wanted = wanted;
             let text = format!(
@@ -106,7 +129,6 @@ impl Transition<'_> {
             );
             self.job_event("service.scaled", id, &text);
         }
-        Ok(())
     }
 
     /// Another range of replicas.
@@ -125,7 +147,7 @@ impl Transition<'_> {
         else {
             return Err(Rejection::NoService(id));
         };
-        (service.min_replicas, service.max_replicas) = range.into_inner();
+        (service.min_replicas, service.max_replicas) = range.clone().into_inner();
         let text = format!("may have {} replicas{}", service.replicas_text(), by(user));
         let faults = spec.faults_at(self.state.cluster_version);
         if !faults.is_empty() {
@@ -133,7 +155,16 @@ impl Transition<'_> {
         }
         self.change_spec(id, Arc::new(spec));
         self.job_event("job.scaled", id, &text);
-        self.set_replicas(id, wanted, "its range was changed")
+        self.set_replicas(id, wanted, "its range was changed")?;
+        // The old version still carries the load, and the count means the same for replicas of the same size.
+        if let Some((old, new)) = self.pending_update(id)
+            && new.id == id
+            && old.spec.min_milligpu() == new.spec.min_milligpu()
+        {
+            // The range has just passed the checks.
+            let _ = self.scale_service(old.id, range, user);
+        }
+        Ok(())
     }
 
     /// Each replica gets a successor.
@@ -173,10 +204,20 @@ impl Transition<'_> {
         let of = job.replica.as_ref().ok_or(Rejection::NoService(replica))?;
         let (id, serves) = (of.service, job.serves());
         let job = self.known_job(id)?;
-        let spare = (job.service.as_ref().zip(job.spec.service.as_ref()))
-            .filter(|(service, spec)| serves && service.wanted > spec.min_replicas);
+        // The minimum of a version that is being replaced does not hold up its successor.
+        let newest = self.state.versions(&ServiceName::of(&job.spec)).pop();
+        let is_superseded = self.state.cluster_version >= RELEASE_0_5
+            && newest.is_some_and(|(newest, _)| newest.id != id);
+        let spare =
+            (job.service.as_ref().zip(job.spec.service.as_ref())).filter(|(service, spec)| {
+                serves && (is_superseded || service.wanted > spec.min_replicas)
+            });
         if let Some((service, _)) = spare {
-            self.set_replicas(id, service.wanted - 1, because)?;
+            self.change_wanted(
+                id,
+                (service.wanted, service.wanted.saturating_sub(1)),
+                because,
+            );
             self.cancel_job(replica, "its service")?;
         }
         Ok(())

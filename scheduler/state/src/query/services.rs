@@ -15,6 +15,7 @@ pub(super) fn outline(service: &ServiceProgress) -> ServiceView {
         wanted: service.wanted,
         last_replica: service.last_replica,
         models: service.models.clone(),
+        last_restart_cause: service.last_restart_cause.clone(),
         ..ServiceView::default()
     }
 }

@@ -10,6 +10,7 @@ use berth_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
+use crate::command::RELEASE_0_5;
 
 /// How far a service is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +36,12 @@ pub struct ServiceProgress {
     /// It takes over only once its first replica has answered real requests.
     #[serde(default)]
     pub is_canary: bool,
+    /// A hash of its service-level settings as submitted, before any `berth scale`. `None` before cluster version 18.
+    #[serde(default)]
+    pub settings_hash: Option<u128>,
+    /// Why a replica was last restarted.
+    #[serde(default)]
+    pub last_restart_cause: String,
 }
 
 /// What makes a job a replica.
@@ -51,6 +58,9 @@ pub struct ReplicaOf {
     /// The models that its current attempt lists.
     #[serde(default)]
     pub models: Vec<String>,
+    /// Its current attempt has failed its liveness probe, and has not been ready since.
+    #[serde(default)]
+    pub is_unresponsive: bool,
 }
 
 impl ServiceProgress {
@@ -103,6 +113,11 @@ impl Job {
         is_asked && self.replica.as_ref().is_some_and(|of| of.was_ready)
     }
 
+    /// See [`ReplicaOf::is_unresponsive`].
+    pub fn is_unresponsive(&self) -> bool {
+        self.replica.as_ref().is_some_and(|of| of.is_unresponsive)
+    }
+
     /// Node and port of a replica's first task.
     pub fn door(&self) -> Option<(NodeId, u16)> {
         let attempt = self.attempt.as_ref().filter(|_| self.replica.is_some())?;
@@ -133,6 +148,14 @@ impl State {
         all
     }
 
+    /// The version whose replica count follows the load: during an update, the old one until the new one has passed.
+    pub fn scaled_version(&self, name: &ServiceName) -> Option<(&Arc<Job>, &ServiceProgress)> {
+        let versions = self.versions(name);
+        let passed = versions.iter().rfind(|(_, service)| service.has_passed());
+        let passed = passed.filter(|_| self.cluster_version >= RELEASE_0_5);
+        passed.or(versions.last()).copied()
+    }
+
     /// Oldest first.
     pub fn replicas_of<'a>(
         &'a self,
@@ -154,6 +177,9 @@ impl State {
     pub fn why_to_leave(&self, replica: &Job) -> Option<String> {
         if replica.replica.as_ref()?.is_outdated {
             return Some("it was asked to start anew".to_owned());
+        }
+        if replica.is_unresponsive() {
+            return Some("it fails its liveness probe".to_owned());
         }
         if replica.fencing.is_some() {
             return Some("its node is out of contact".to_owned());

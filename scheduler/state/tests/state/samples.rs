@@ -40,6 +40,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(crate::recovery::commands());
     all.extend(crate::revisions::commands());
     all.extend(crate::services::commands());
+    all.extend(crate::services::commands_of_version_18());
     all.extend(crate::regrouping::commands());
     all.extend(crate::messages::commands());
     let now_ms = 1_700_000_000_000;

@@ -113,7 +113,7 @@ impl Script {
         steps.into_iter().map(command).collect()
     }
 
-    fn apply(&mut self, line: &str, commands: Vec<Command>) -> String {
+    pub(crate) fn apply(&mut self, line: &str, commands: Vec<Command>) -> String {
         let entry = make::entry(self.now_ms, commands);
         let applied = apply(&mut self.state, 1, &entry);
         let mut out = String::new();

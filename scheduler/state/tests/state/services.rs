@@ -1,11 +1,13 @@
 //! Services under any order of updates, faults and loads. `services.txt` tells their life step by step.
 
+mod updates;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use berth_state::command::ServiceOrder;
 use berth_state::{Command, State, query};
-use berth_types::gateway::{KeyUsage, TokenCounts};
+use berth_types::gateway::{KeyUpdate, KeyUsage, TokenCounts};
 use berth_types::{AccessKey, AttemptPhase, Epoch, JobId, Readiness, ServiceName, ServiceSpec};
 use proptest::prelude::*;
 
@@ -103,6 +105,26 @@ pub(crate) fn commands() -> [(&'static str, Command); 12] {
     ]
 }
 
+/// The commands that need cluster version 18.
+pub(crate) fn commands_of_version_18() -> [(&'static str, Command); 2] {
+    let update = KeyUpdate {
+        user: "ann".into(),
+        name: "laptop".into(),
+        services: Some(vec!["chat".into()]),
+        expires_ms: Some(None),
+    };
+    [
+        (
+            "Serve key update",
+            Command::Serve(ServiceOrder::UpdateKey(update)),
+        ),
+        (
+            "Serve unresponsive",
+            Command::Serve(ServiceOrder::RecordUnresponsive(JobId(300), Epoch(2))),
+        ),
+    ]
+}
+
 pub(crate) fn spec(range: &str, in_place: bool) -> Arc<ServiceSpec> {
     let (min, max) = range.split_once('-').unwrap_or((range, range));
     let [min_replicas, max_replicas] = [min, max].map(|count| count.parse().expect("a number"));
@@ -175,12 +197,12 @@ proptest! {
         for line in ["node n0 services=yes", "node n1 services=yes", submit] {
             script.line(line);
         }
-        let newest = |state: &State| {
-            let (job, own) = state.versions(state.served.keys().next()?).pop()?;
+        let scaled = |state: &State| {
+            let (job, own) = state.scaled_version(state.served.keys().next()?)?;
             Some((job.id, own.wanted as usize))
         };
         for (kind, pick) in steps {
-            let line = match (kind, newest(&script.state)) {
+            let line = match (kind, scaled(&script.state)) {
                 (0 | 1, _) | (_, None) => Some(submit.to_owned()),
                 (2..=4, Some((job, _))) => Some(format!("want {job} {}", pick % 7)),
                 (5, Some((job, _))) => Some(format!("order {job} requeue")),
@@ -190,7 +212,7 @@ proptest! {
             let Some(line) = line else { continue };
             let before = routed(&script.state).len();
             script.line(&line);
-            let wanted = newest(&script.state).map_or(0, |(_, wanted)| wanted);
+            let wanted = scaled(&script.state).map_or(0, |(_, wanted)| wanted);
             prop_assert!(routed(&script.state).len() >= before.min(wanted), "`{line}` with {before} of {wanted}");
         }
     }

@@ -74,6 +74,7 @@ fn draw_version(number: usize, dice: &mut Dice) -> PlannedJob {
             start_timeout_ms: 5_000,
             drain_ms: 2 * (CONTACT_MS + LONGEST_STREAM_MS),
             in_place: dice.chance(200),
+            files_digest: Some(0),
             ..ServiceSpec::default()
         })),
         ..JobSpec::default()
@@ -132,6 +133,12 @@ impl World<'_> {
         let (mut dice, first) = (Dice::new(self.options.seed, 9), self.load.jobs.len());
         (self.load.jobs)
             .extend((first..first + VERSIONS).map(|number| draw_version(number, &mut dice)));
+        // The third submission only widens the range of the second, and so adopts its replicas.
+        let mut edit = self.load.jobs[first + 1].clone();
+        if let Some(service) = &mut Arc::make_mut(&mut edit.spec).service {
+            Arc::make_mut(service).max_replicas += 1;
+        }
+        self.load.jobs[first + 2] = edit;
         let owner = Client {
             queue: (first..first + VERSIONS).collect(),
             think_ms: (self.options.safety_ms / (3 * VERSIONS as u64)).max(100),

@@ -115,6 +115,7 @@ impl Transition<'_> {
                     self.original_done(key.job, key.rank);
                     self.member_done(key.job, key.rank);
                     self.role_task_done(key);
+                    self.replica_task_done(key);
                 } else if !self.is_up_to_copy(key.job, key.rank) && !self.is_let_go(key) {
                     self.task_failed(key.job, key.rank, exit, lost);
                 }

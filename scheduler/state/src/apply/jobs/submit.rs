@@ -99,7 +99,7 @@ impl Transition<'_> {
         self.inherit(&mut job);
         self.state.share_spec(&mut job);
         job.array = self.begin_array(&job);
-        job.service = spec.service.as_ref().map(|_| Box::default());
+        self.init_service(&mut job);
         job.not_before_ms = spec.starts.begin_ms;
         let waits_for = self.dependencies_of(spec);
         let is_ready = waits_for.is_empty() && !spec.starts.held && job.is_pending();

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use berth_types::service::{MAX_MODEL_BYTES, MAX_MODELS, MAX_MODELS_BEFORE_17};
-use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, Outcome, Readiness};
+use berth_types::{AttemptEnd, AttemptPhase, Epoch, JobId, Outcome, Readiness, TaskKey};
 
 use crate::apply::Rejection;
+use crate::apply::attempts::tasks::end_of_group;
 use crate::apply::transition::{Transition, short};
-use crate::command::REQUESTS_SINCE;
+use crate::command::{RELEASE_0_5, REQUESTS_SINCE};
 use crate::{Job, ReplicaOf, replica_spec};
 
 /// After a run of this length, a failure is a first one again.
@@ -90,6 +91,7 @@ impl Transition<'_> {
         };
         if let Some(of) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
             of.was_ready |= unready.is_none();
+            of.is_unresponsive &= unready.is_some();
             of.unready.clone_from(&unready);
         }
         self.look_at_service(id);
@@ -115,8 +117,56 @@ impl Transition<'_> {
         Ok(())
     }
 
+    pub(super) fn record_unresponsive(&mut self, id: JobId, epoch: Epoch) -> Result<(), Rejection> {
+        let attempt = self.known_job(id)?.attempt.as_ref();
+        if !attempt
+            .is_some_and(|attempt| attempt.epoch == epoch && attempt.phase == AttemptPhase::Running)
+        {
+            return Err(Rejection::StaleEpoch { job: id, epoch });
+        }
+        let of = self.state.job_mut(id).and_then(|job| job.replica.as_mut());
+        let of = of.ok_or(Rejection::NoService(id))?;
+        of.is_unresponsive = of.unready.is_some();
+        self.look_at_service(id);
+        Ok(())
+    }
+
+    /// A task has exited 0. If that ends a replica's server unasked, the attempt has failed: vLLM exits so when its engine dies.
+    pub(in crate::apply) fn replica_task_done(&mut self, TaskKey { job: id, rank, .. }: TaskKey) {
+        if self.state.served.is_empty() || self.state.cluster_version < RELEASE_0_5 {
+            return;
+        }
+        if let Some(job) = self.state.job(id).filter(|job| job.replica.is_some())
+            && job
+                .attempt
+                .as_ref()
+                .is_some_and(|attempt| !matches!(attempt.phase, AttemptPhase::Stopping(_)))
+            && (rank.0 == 0 || end_of_group(self.state, job) == Some(AttemptEnd::Completed))
+        {
+            let reason = "a server must run until it is stopped".to_owned();
+            self.stop(
+                id,
+                AttemptEnd::Failed {
+                    rank,
+                    code: 0,
+                    reason,
+                },
+            );
+        }
+    }
+
+    /// Counts a replica's failure in its service, which outlives the replica.
+    pub(super) fn count_restart(&mut self, service: JobId, replica: JobId, why: &str) {
+        if self.state.cluster_version >= RELEASE_0_5
+            && let Some(job) = self.state.job_mut(service)
+            && let Some(progress) = &mut job.service
+        {
+            job.restarts = job.restarts.saturating_add(1);
+            progress.last_restart_cause = short(&format!("replica {replica}: {why}"));
+        }
+    }
+
     fn got_ready(&mut self, id: JobId, took_ms: Option<u64>) {
-        let now = self.now();
         let Some(service) = self.service_mut(id) else {
             return;
         };
@@ -129,7 +179,15 @@ impl Transition<'_> {
             );
         }
         (service.failures, service.failure) = (0, String::new());
-        if let Some(job) = self.state.job_mut(id).filter(|_| !was_proven) {
+        if !was_proven {
+            self.begin_serving(id);
+        }
+    }
+
+    /// A service has its first ready replica: its time limit and its dependents start.
+    pub(super) fn begin_serving(&mut self, id: JobId) {
+        let now = self.now();
+        if let Some(job) = self.state.job_mut(id) {
             job.first_started_ms = Some(now);
             self.ended.push(id);
             self.job_event("service.ready", id, "serves");
@@ -174,7 +232,14 @@ impl Transition<'_> {
             AttemptEnd::Hung { .. } => u32::MAX,
             _ => 0,
         };
-        self.count_failures(of.service, id, failures, why);
+        let service = of.service;
+        self.count_failures(service, id, failures, why);
+        if !matches!(end, AttemptEnd::Cancelled | AttemptEnd::Evicted { .. }) {
+            self.count_restart(service, id, why);
+        }
+        if let Some(of) = self.state.job_mut(id).and_then(|job| job.replica.as_mut()) {
+            of.is_unresponsive = false;
+        }
     }
 
     fn count_failures(&mut self, service: JobId, replica: JobId, failures: u32, why: &str) {

@@ -7,13 +7,17 @@
 //! A version that takes over under traffic is a canary at first: it counts as unproven until the leader has seen it answer requests.
 //!
 //! A ready replica is cancelled only while others that are ready cover what is wanted. So updates, drains and failing GPUs all start the
-//! successor first.
+//! successor first. Each version has its own replica count, and a replica covers its share of that.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::{JobId, Outcome, ServiceName};
+use berth_types::{JobId, Outcome, ServiceName, ServiceSpec};
 
+use super::adoption::can_adopt;
+use super::coverage::{UncoveredLoad, equivalent_count, inherited_count};
 use crate::apply::transition::Transition;
+use crate::command::RELEASE_0_5;
 use crate::{Job, ServiceProgress, State};
 
 /// In an update, one in so many replicas is started at a time.
@@ -28,6 +32,30 @@ struct Fleet {
 
 fn ready(replicas: &[Arc<Job>]) -> usize {
     replicas.iter().filter(|replica| replica.serves()).count()
+}
+
+/// Those of the `outgoing` replicas that the uncovered load does not need. `totals` has each version's count for the whole load.
+fn surplus(
+    mut outgoing: Vec<Arc<Job>>,
+    mut uncovered: UncoveredLoad,
+    totals: &BTreeMap<JobId, usize>,
+) -> Vec<Arc<Job>> {
+    outgoing.sort_by_key(|job| (!job.serves(), job.fencing.is_none()));
+    outgoing.retain(|job| {
+        let total = job
+            .parent()
+            .and_then(|version| totals.get(&version))
+            .copied()
+            .unwrap_or(0);
+        // One that is out of contact or unresponsive may be back sooner than its successor is ready.
+        let is_useful = job.serves() || job.fencing.is_some() || job.is_unresponsive();
+        let is_needed = is_useful && uncovered.replicas(total) > 0;
+        if is_needed {
+            uncovered.cover(1, total);
+        }
+        !is_needed
+    });
+    outgoing
 }
 
 impl Fleet {
@@ -54,6 +82,15 @@ impl Transition<'_> {
         let Some(((job, service), older)) = versions.split_last() else {
             return;
         };
+        let least = job
+            .spec
+            .service
+            .as_ref()
+            .map_or(0, |spec| spec.min_replicas);
+        if service.wanted < least {
+            // It had released replicas for an update that has ended. The change brings another review.
+            return self.change_wanted(job.id, (service.wanted, least), "the update has ended");
+        }
         let before = older.iter().rev().find(|(_, own)| own.has_passed());
         if service.failures > job.spec.restart.max_restarts
             && (before.is_some() || !service.is_proven())
@@ -62,22 +99,11 @@ impl Transition<'_> {
             return self.give_up(job.id, service.wanted, before.map(|(job, _)| job.id), why);
         }
         let fallback = before.filter(|_| !service.has_passed());
-        let mut spare = Vec::new();
-        for (old, own) in older
+        let superseded = older
             .iter()
             .rev()
-            .filter(|(old, _)| fallback.is_none_or(|(job, _)| job.id != old.id))
-        {
-            let Fleet { staying, leaving } = Fleet::of(self.state, own);
-            if staying.is_empty() && leaving.is_empty() {
-                self.stop_service(
-                    old.id,
-                    Outcome::Completed,
-                    format!("job {} has replaced it", job.id),
-                );
-            }
-            spare.extend(staying.into_iter().chain(leaving));
-        }
+            .filter(|(old, _)| fallback.is_none_or(|(job, _)| job.id != old.id));
+        let mut spare = self.superseded_replicas(superseded, job.id);
         let (new, wanted) = (Fleet::of(self.state, service), service.wanted as usize);
         let (new_ready, surge) = (ready(&new.staying), wanted.div_ceil(SURGE));
         let target = match (service.has_passed(), fallback) {
@@ -88,26 +114,50 @@ impl Transition<'_> {
             (false, None) => wanted.max(1),
         };
         let in_place = job.spec.service.as_ref().is_some_and(|spec| spec.in_place);
-        let makes_room =
-            in_place && new_ready < target && (before.is_some() || !new.leaving.is_empty());
+        let is_update = before.is_some() || new.leaving.iter().any(|job| !job.is_unresponsive());
+        let makes_room = in_place && new_ready < target && is_update;
         let stands_in = fallback.is_none() || in_place;
         let relieved = if stands_in { new_ready } else { 0 };
-        let mut missing = wanted.saturating_sub(relieved + usize::from(makes_room));
+        let keeps_counts = self.state.cluster_version >= RELEASE_0_5;
+        // How many replicas of each version the whole load needs.
+        let totals = BTreeMap::from_iter(versions.iter().map(|(version, progress)| {
+            let total = match fallback {
+                _ if !keeps_counts => service.wanted,
+                Some(_) => progress.wanted,
+                None => equivalent_count(&job.spec, service.wanted, &version.spec)
+                    .min(service.wanted)
+                    .max(progress.wanted),
+            };
+            (version.id, total as usize)
+        }));
+        let mut uncovered = UncoveredLoad::whole(makes_room);
+        uncovered.cover(relieved + usize::from(makes_room), wanted);
         self.fit(job.id, &new.staying, target);
         if let Some((old, own)) = fallback {
-            let fleet = Fleet::of(self.state, own);
-            self.fit(old.id, &fleet.staying, missing);
-            missing = missing.saturating_sub(ready(&fleet.staying));
+            let (fleet, total) = (Fleet::of(self.state, own), totals[&old.id]);
+            self.fit(old.id, &fleet.staying, uncovered.replicas(total));
+            uncovered.cover(ready(&fleet.staying), total);
             spare.extend(fleet.leaving);
         }
         spare.extend(new.leaving);
-        // One on a node that is out of contact may be back sooner than its successor is ready.
-        spare.sort_by_key(|job| (!job.serves(), job.fencing.is_none()));
-        let useful = spare
-            .iter()
-            .filter(|job| job.serves() || job.fencing.is_some())
-            .count();
-        self.cancel_replicas(&spare[missing.min(useful)..]);
+        self.cancel_replicas(&surplus(spare, uncovered, &totals));
+    }
+
+    /// The remaining replicas of older versions. A version without any ends.
+    fn superseded_replicas<'v>(
+        &mut self,
+        versions: impl Iterator<Item = &'v (Arc<Job>, ServiceProgress)>,
+        newest: JobId,
+    ) -> Vec<Arc<Job>> {
+        let mut replicas = Vec::new();
+        for (old, progress) in versions {
+            let Fleet { staying, leaving } = Fleet::of(self.state, progress);
+            if staying.is_empty() && leaving.is_empty() {
+                self.retire(old.id, newest);
+            }
+            replicas.extend(staying.into_iter().chain(leaving));
+        }
+        replicas
     }
 
     fn begin_or_end(&mut self, id: JobId, name: &ServiceName) {
@@ -127,24 +177,39 @@ impl Transition<'_> {
                 self.finish(id, *outcome, why.clone());
             }
         } else if service.begun.is_none() && job.may_begin() {
-            let before = self
-                .state
-                .versions(name)
-                .pop()
-                .map(|(job, own)| (job.id, own.wanted));
-            let wanted = before.map_or(1, |(_, wanted)| wanted.max(1));
-            let begun = self.state.next_event;
-            if let Some(service) = self.service_mut(id) {
-                (service.begun, service.wanted) = (
-                    Some(begun),
-                    wanted.max(spec.min_replicas).min(spec.max_replicas),
-                );
-            }
-            let text = before.map_or("begins".to_owned(), |(job, _)| {
-                format!("begins to take over from job {job}")
-            });
-            self.job_event("service.begun", id, &text);
+            self.begin_version(&job, spec, name);
         }
+    }
+
+    fn begin_version(&mut self, job: &Job, spec: &ServiceSpec, name: &ServiceName) {
+        let keeps_counts = self.state.cluster_version >= RELEASE_0_5;
+        if keeps_counts {
+            // The queue's maximum time may have changed while the service waited.
+            self.renew(job.id, false);
+        }
+        let before = self
+            .state
+            .versions(name)
+            .pop()
+            .map(|(old, _)| Arc::clone(old));
+        let wanted = match self.state.scaled_version(name) {
+            Some((old, progress)) if keeps_counts => {
+                inherited_count(&old.spec, progress.wanted.max(1), &job.spec)
+            }
+            Some((_, progress)) => progress.wanted.max(1),
+            None => 1,
+        };
+        let begun = self.state.next_event;
+        if let Some(service) = self.service_mut(job.id) {
+            service.begun = Some(begun);
+            service.wanted = wanted.max(spec.min_replicas).min(spec.max_replicas);
+        }
+        let text = match before {
+            Some(old) if can_adopt(self.state, &old, job) => return self.adopt_replicas(&old, job),
+            Some(old) => format!("begins to take over from job {}", old.id),
+            None => "begins".to_owned(),
+        };
+        self.job_event("service.begun", job.id, &text);
     }
 
     /// Ends the newest version of a service, if an earlier one can go on.
@@ -166,6 +231,7 @@ impl Transition<'_> {
             let range = self
                 .state
                 .job(before)
+                .filter(|_| self.state.cluster_version < RELEASE_0_5)
                 .and_then(|job| job.spec.service.clone());
             if let Some((range, own)) = range.zip(self.service_mut(before)) {
                 own.wanted = wanted.max(range.min_replicas).min(range.max_replicas);
@@ -183,6 +249,9 @@ impl Transition<'_> {
 
     fn cancel_replicas(&mut self, replicas: &[Arc<Job>]) {
         for replica in replicas {
+            if let Some(of) = replica.replica.as_ref().filter(|of| of.is_unresponsive) {
+                self.count_restart(of.service, replica.id, "it failed its liveness probe");
+            }
             // It is there, so nothing can be wrong with that.
             let _ = self.cancel_job(replica.id, "its service");
         }

@@ -1,0 +1,47 @@
+//! What `berth submit` does for services, before and after the call.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use berth_client::{Client, files_digest};
+use berth_types::units::exact_duration;
+use berth_types::{JobId, Workflow};
+
+use crate::console::note;
+
+/// Lets the masters tell whether the running replicas have the same code and weights.
+pub(crate) fn add_digests(workflow: &mut Workflow, job_file: &Path) {
+    for job in workflow
+        .jobs
+        .iter_mut()
+        .filter(|job| job.spec.service.is_some())
+    {
+        let digest = files_digest::of(&job.spec, job_file);
+        if let Some(service) = &mut Arc::make_mut(&mut job.spec).service {
+            Arc::make_mut(service).files_digest = digest;
+        }
+    }
+}
+
+/// Says what the file does not show: a time limit that the cluster has set, and replicas that were kept.
+pub(crate) async fn explain(client: &Client, workflow: &Workflow, ids: &[JobId]) {
+    let jobs = workflow.jobs.iter().zip(ids);
+    for (submitted, id) in jobs.filter(|(job, _)| job.spec.service.is_some()) {
+        // The submission has succeeded, whatever becomes of this call.
+        let Ok(job) = client.job(*id).await else {
+            return;
+        };
+        if submitted.spec.time_limit_ms == 0 && job.spec.time_limit_ms > 0 {
+            note(&format!(
+                "note: service {id} ends after {}, the time limit of its queue, team or QOS; submit it again before then",
+                exact_duration(job.spec.time_limit_ms)
+            ));
+        }
+        let mut replicas = job.service.iter().flat_map(|service| &service.replicas);
+        if replicas.any(|replica| replica.job < *id) {
+            note(&format!(
+                "note: only service-level settings have changed, so replicas keep running; `berth requeue {id}` replaces them"
+            ));
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! A digest of the code and weights that a service's replicas load, as far as the submitter's machine shows them.
+//!
+//! Replicas outlive an edit of service-level settings only while it stays the same, so that old and new code do not serve side by side.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use berth_types::JobSpec;
+use sha2::{Digest, Sha256};
+
+use crate::upload::Listing;
+
+/// Extensions of code and weights. Other files in a directory may be the service's own output.
+const INPUTS: &str = "py sh js mjs ts so jar jinja safetensors gguf pt pth bin onnx ckpt pkl joblib h5 keras pb pbtxt plan engine";
+/// Extensions of configuration files, which count only in a directory that the job names: others may be job files.
+const CONFIGURATION: &str = "json yaml yml toml";
+/// Extensions of files that do not count even if the job names them.
+const OUTPUTS: &str = "log out err pid jsonl db sqlite";
+/// Levels of subdirectories that are read, apart from Python packages.
+const MAX_DEPTH: usize = 2;
+/// Entries that are read below one directory.
+const MAX_ENTRIES: usize = 10_000;
+
+/// The digest for a service that is submitted from `job_file`, which itself does not count. `None` if its upload cannot be read.
+pub fn of(spec: &JobSpec, job_file: &Path) -> Option<u64> {
+    let job_file = job_file.canonicalize().unwrap_or_default();
+    let (mut hasher, mut files) = (Sha256::new(), BTreeSet::new());
+    let mut work_dir = PathBuf::new();
+    if let Some(upload) = spec.setup.as_ref().and_then(|setup| setup.upload.as_ref()) {
+        Listing::of(upload.directory.as_ref())
+            .ok()?
+            .hash_without(&job_file, &mut hasher)
+            .ok()?;
+    } else {
+        work_dir.extend(spec.origin.as_ref().map(|origin| &origin.directory));
+        work_dir.push(&spec.work_dir);
+        collect_inputs(&work_dir, &[INPUTS], &mut files);
+    }
+    let named = named_paths(spec)
+        .into_iter()
+        .map(|word| work_dir.join(word));
+    for path in named.filter(|path| path.is_absolute() && path.parent().is_some()) {
+        if path.is_dir() {
+            collect_inputs(&path, &[INPUTS, CONFIGURATION], &mut files);
+        } else if path.is_file() && !has_extension(&path, OUTPUTS) {
+            files.insert(path);
+        }
+    }
+    for path in files.iter().filter_map(|path| path.canonicalize().ok()) {
+        if path != job_file
+            && let Ok(file) = path.metadata()
+        {
+            hasher.update(format!(
+                "{:?}",
+                (path, file.len(), file.mtime(), file.mtime_nsec())
+            ));
+        }
+    }
+    hasher
+        .finalize()
+        .first_chunk()
+        .copied()
+        .map(u64::from_be_bytes)
+}
+
+/// The words of a job's commands, variables, datasets and mounts, except the targets of redirections.
+fn named_paths(spec: &JobSpec) -> BTreeSet<&str> {
+    let commands = spec.groups.iter().flat_map(|group| &group.command);
+    let images = spec.setup.iter().flat_map(|setup| &setup.image);
+    let mounts = images
+        .flat_map(|image| &image.mounts)
+        .map(|mount| &mount.source);
+    let texts = commands
+        .chain(spec.env.values())
+        .chain(spec.dataset_sources())
+        .chain(mounts);
+    let mut paths = BTreeSet::new();
+    for text in texts {
+        paths.insert(text.as_str());
+        for (index, part) in text.split('>').enumerate() {
+            let words = part.split(|c: char| c.is_whitespace() || "=:,;&|<()'\"".contains(c));
+            paths.extend(words.filter(|word| !word.is_empty()).skip(index.min(1)));
+        }
+    }
+    paths.remove("");
+    paths
+}
+
+fn has_extension(path: &Path, extensions: &str) -> bool {
+    path.extension()
+        .is_some_and(|found| extensions.split(' ').any(|listed| found == listed))
+}
+
+/// Adds the files with these extensions below `root`, the shallow ones first.
+fn collect_inputs(root: &Path, extensions: &[&str], files: &mut BTreeSet<PathBuf>) {
+    let (mut queue, mut entries_left) = (VecDeque::from([(root.to_owned(), 0)]), MAX_ENTRIES);
+    while entries_left > 0
+        && let Some((dir, depth)) = queue.pop_front()
+    {
+        if dir.join("pyvenv.cfg").exists() || dir.join("conda-meta").exists() {
+            // Upgrading a server's package rewrites its script there.
+            files.insert(dir.join("bin"));
+            continue;
+        }
+        for entry in dir
+            .read_dir()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .take(entries_left)
+        {
+            entries_left -= 1;
+            let (path, name) = (entry.path(), entry.file_name());
+            if name.as_encoded_bytes().starts_with(b".") || name == "node_modules" {
+                continue;
+            }
+            if entry.file_type().is_ok_and(|kind| !kind.is_file()) && path.is_dir() {
+                if depth < MAX_DEPTH || path.join("__init__.py").exists() {
+                    queue.push_back((path, depth + 1));
+                }
+            } else if extensions.iter().any(|list| has_extension(&path, list)) {
+                files.insert(path);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use berth_types::{GroupSpec, Setup, Upload};
+
+    use super::*;
+
+    #[test]
+    fn code_and_weights_count_and_the_job_file_and_output_do_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path().to_str().unwrap().to_owned();
+        let command =
+            vec!["uvicorn app:api --model=tuned --prompt prompt.txt --log a.log >> trace".into()];
+        let shared = JobSpec {
+            work_dir: directory.clone(),
+            groups: vec![GroupSpec {
+                command,
+                ..GroupSpec::default()
+            }],
+            ..JobSpec::default()
+        };
+        let upload = Some(Upload {
+            directory,
+            ..Upload::default()
+        });
+        let uploaded = JobSpec {
+            setup: Some(Arc::new(Setup {
+                upload,
+                ..Setup::default()
+            })),
+            ..shared.clone()
+        };
+        let digests =
+            || [&shared, &uploaded].map(|spec| of(spec, &dir.path().join("chat.toml")).unwrap());
+        for (name, counts) in [
+            ("chat.toml", [false, false]),
+            ("app.py", [true, true]),
+            ("src/api/routes.py", [true, true]),
+            ("tuned/config.json", [true, true]),
+            ("prompt.txt", [true, true]),
+            ("a.log", [false, true]),
+            ("trace", [false, true]),
+        ] {
+            let path = dir.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(&path, "old").unwrap();
+            let before = digests();
+            std::fs::write(&path, "edited").unwrap();
+            assert_eq!(
+                [0, 1].map(|at| digests()[at] != before[at]),
+                counts,
+                "{name}"
+            );
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Replica counts across the versions of a service, whose replicas may differ in number and size.
+
+use berth_types::JobSpec;
+
+/// The whole load, in fixed point.
+const WHOLE: u64 = 1 << 40;
+/// More than all rounding errors together, and less than any difference between two replicas' shares.
+const ROUNDING: u64 = 1 << 16;
+
+/// The share of a service's load that no replica covers yet. One of a version's `n` replicas covers `1 / n`.
+pub(super) struct UncoveredLoad {
+    share: u64,
+    /// An update in place must free GPUs, so an old replica goes even if a part of it is needed.
+    rounds_down: bool,
+}
+
+impl UncoveredLoad {
+    pub(super) fn whole(rounds_down: bool) -> Self {
+        Self {
+            share: WHOLE,
+            rounds_down,
+        }
+    }
+
+    /// Subtracts `count` replicas of a version that needs `total` for the whole load.
+    pub(super) fn cover(&mut self, count: usize, total: usize) {
+        let covered = match total {
+            0 => WHOLE,
+            _ => (count as u64).saturating_mul(WHOLE).div_ceil(total as u64),
+        };
+        self.share = self.share.saturating_sub(covered);
+    }
+
+    /// The replicas that cover the rest, of a version that needs `total` for the whole load.
+    pub(super) fn replicas(&self, total: usize) -> usize {
+        match self.rounds_down {
+            true => ((self.share + ROUNDING) * total as u64 / WHOLE) as usize,
+            false => (self.share * total as u64).div_ceil(WHOLE) as usize,
+        }
+    }
+}
+
+/// How many replicas of `to` have the GPUs of `count` replicas of `from`, or their CPUs if neither has GPUs.
+pub(super) fn equivalent_count(from: &JobSpec, count: u32, to: &JobSpec) -> u32 {
+    let millicpu = |spec: &JobSpec| {
+        let groups = spec
+            .groups
+            .iter()
+            .map(|group| u64::from(group.resources.millicpu) * u64::from(group.min_workers));
+        groups.fold(0, u64::saturating_add)
+    };
+    let (from, to) = match (from.min_milligpu(), to.min_milligpu()) {
+        (0, 0) => (millicpu(from), millicpu(to)),
+        milligpu => milligpu,
+    };
+    if from == 0 || to == 0 {
+        return count;
+    }
+    u32::try_from(from.saturating_mul(count.into()).div_ceil(to)).unwrap_or(u32::MAX)
+}
+
+/// The count with which `new` takes over from `count` replicas of `old`. Larger replicas may hold a larger model, so they are not
+/// assumed to serve more.
+pub(super) fn inherited_count(old: &JobSpec, count: u32, new: &JobSpec) -> u32 {
+    let count = count.max(equivalent_count(old, count, new));
+    new.service.as_ref().map_or(count, |spec| {
+        count.max(spec.min_replicas).min(spec.max_replicas)
+    })
+}
