@@ -153,6 +153,7 @@ fn running(id: u64, node: u32, gpu: u16) -> Job {
         group: 0,
         node: NodeId(node),
         gpus,
+        slice_milligpu: 0,
     };
     job.epoch = Epoch(1);
     job.attempt = Some(Box::new(Attempt {

@@ -106,7 +106,7 @@ RIGHTS = [
     ("list watch", "leaderworkerset.x-k8s.io", "leaderworkersets", ""),
     ("list watch", "kubeflow.org", "pytorchjobs tfjobs mpijobs jaxjobs xgboostjobs paddlejobs", ""),
     ("list watch", "trainer.kubeflow.org", "trainjobs", ""),
-    ("list watch", "ray.io", "rayclusters", ""),
+    ("list watch", "ray.io", "rayclusters rayjobs", ""),
     ("get", "", "configmaps", ""),
     ("list watch", "policy", "poddisruptionbudgets", ""),
 ]

@@ -77,6 +77,7 @@ pub(crate) fn running(id: u64) -> JobView {
                 gpu: 1,
                 milligpu: 500,
             }],
+            slice_milligpu: 0,
         },
         phase: TaskPhase::Running {
             since_ms: T0 + 1_000,

@@ -344,6 +344,7 @@ fn read_resources(table: &Table<'_>, faults: &mut Vec<Fault>) -> Resources {
     Resources {
         milligpu,
         cpus_by_gpus: milligpu > 0 && !table.has("cpus"),
+        slice_milligpu: 0,
         per_node: 0,
         millicpu: table.thousandths("cpus", faults).unwrap_or(MILLI),
         mem_bytes: table.memory_bytes("memory", faults).unwrap_or(0),

@@ -62,6 +62,9 @@ pub(crate) struct Selector {
     /// Nodes whose kubelets have rejected a similar pod.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rejected_by: Vec<String>,
+    /// The charge for its [slices](crate::slices).
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) slice_milligpu: u32,
 }
 
 /// Unused fields stay out of the hash, so that pending jobs survive an upgrade of the bridge.
@@ -74,6 +77,7 @@ fn is_default<T: Default + PartialEq>(field: &T) -> bool {
 pub(crate) struct Ask {
     pub(crate) selector: u64,
     pub(crate) gpus: u32,
+    pub(crate) slice_milligpu: u32,
     pub(crate) millicpu: u32,
     pub(crate) mem_bytes: u64,
 }
@@ -127,6 +131,7 @@ impl Bridge {
             ties: Ties::default(),
             accounting: self.accounting(pod),
             rejected_by: self.rejected_by(pod),
+            slice_milligpu: 0,
         };
         count -= self.add_claims(&mut selector, pod, claims)? as u32;
         let shared: u64 = selector
@@ -155,6 +160,7 @@ impl Bridge {
                 && name != "memory"
                 && (are_replicas || !self.settings.gpu_resources.contains(name))
         });
+        selector.slice_milligpu = self.slice_milligpu(pod, &selector);
         Ok((selector, count, coming))
     }
 
@@ -228,10 +234,12 @@ impl Bridge {
                 self.views.insert(hash, self.view(&selector, &[]));
             }
         }
+        let slice_milligpu = selector.slice_milligpu;
         self.selectors.insert(hash, (selector, self.now_ms));
         Ok(Ask {
             selector: hash,
             gpus: count,
+            slice_milligpu,
             millicpu: pod.load.amounts.of("cpu").try_into().unwrap_or(u32::MAX),
             mem_bytes: pod.load.amounts.of("memory"),
         })

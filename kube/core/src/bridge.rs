@@ -5,8 +5,10 @@ use std::mem::take;
 use std::sync::Arc;
 
 use berth_types::pods::{
-    PodJob, PodNews, PodNode, PodQuery, PodReport, PodStep, PodStop, PodTask, PodWork, StopKind,
+    OwnerResult, PodJob, PodNews, PodNode, PodQuery, PodReport, PodStep, PodStop, PodTask, PodWork,
+    StopKind,
 };
+use berth_types::rules::RELEASE_0_5;
 use berth_types::{ApiError, JobId, JobSpec, Layer, Rank, TaskKey};
 use serde_json::Value;
 
@@ -137,6 +139,9 @@ pub struct Bridge {
     pub(crate) jobs: BTreeMap<JobId, Arc<PodJob>>,
     /// See [`PodWork::knows_workloads`].
     pub(crate) knows_workloads: bool,
+    cluster_version: u32,
+    /// For jobs that wait for their owner's result: since when no pod of their workload has run.
+    pub(crate) silent_ms: BTreeMap<JobId, u64>,
     /// Jobs by namespace and workload.
     pub(crate) workloads: Index<Name, JobId>,
     /// By the UID that a task has: since when its placement is kept for another pod. `None` once it is given up.
@@ -159,6 +164,8 @@ pub struct Bridge {
     pub(crate) placed: Index<String>,
     /// Nodes that offer [replicas](crate::replicas) under the name of whole GPUs.
     pub(crate) replicated: BTreeSet<String>,
+    /// Nodes that offer [slices](crate::slices) of GPUs.
+    pub(crate) sliced: BTreeSet<String>,
     pub(crate) chosen: Chosen,
     pub(crate) footprints: Footprints,
     /// Pods that were found to fit, by node. They count there before a watch shows them bound.
@@ -258,6 +265,7 @@ impl Bridge {
             mirror.due.jobs.append(&mut self.lack_volumes);
         }
         self.review_replicas();
+        self.review_slices();
         self.review_views();
         self.review_footprints();
         for id in take(&mut self.mirror.due.jobs) {
@@ -385,6 +393,8 @@ impl Bridge {
         };
         self.mirror.due.all_nodes |= self.knows_workloads != work.knows_workloads;
         self.knows_workloads = work.knows_workloads;
+        self.mirror.due.all_nodes |= self.cluster_version != work.cluster_version;
+        self.cluster_version = work.cluster_version;
         work.jobs.retain(|job| job.cluster == self.settings.cluster);
         let mut jobs = BTreeMap::from_iter(work.jobs.into_iter().map(|job| (job.id, job)));
         if work.is_whole {
@@ -498,7 +508,7 @@ impl Bridge {
         let identities = BTreeSet::from_iter(owners.map(|key| key.identity));
         mirror
             .results
-            .retain(|identity, _| identities.contains(identity.as_str()));
+            .sweep(now_ms, |identity| identities.contains(identity));
         self.troubles.retain(|uid, _| mirror.pods.contains_key(uid));
         self.whole_sizes
             .retain(|(id, _), _| mirror.gangs.of(id).next().is_some());
@@ -519,7 +529,13 @@ impl Bridge {
         self.routes.retain(|id, _| self.selectors.contains_key(id));
         self.footprints
             .retain(|(id, _), _| self.jobs.contains_key(id));
+        self.silent_ms.retain(|id, _| self.jobs.contains_key(id));
         self.strayed.retain(|id| self.jobs.contains_key(id));
+    }
+
+    /// True if the masters know owners' results, GPU slices, and what other schedulers use.
+    pub(crate) fn has_release_0_5(&self) -> bool {
+        self.cluster_version >= RELEASE_0_5
     }
 
     /// The unfinished job of a pod, and its task there.
@@ -587,6 +603,9 @@ pub fn forget(work: &PodWork) -> Vec<PodReport> {
     };
     for own in &work.jobs {
         let (job, epoch) = (own.id, own.epoch);
+        if own.owner_result == Some(OwnerResult::Pending) {
+            report.owner_results.insert(job, OwnerResult::Unknown);
+        }
         report.stops.push(PodStop {
             job,
             epoch,
@@ -636,6 +655,11 @@ fn in_parts(whole: PodReport) -> Vec<PodReport> {
         room(&mut parts, &mut left, 20)
             .protected
             .insert(job, is_protected);
+    }
+    for (job, result) in whole.owner_results {
+        room(&mut parts, &mut left, 20)
+            .owner_results
+            .insert(job, result);
     }
     for news in whole.tasks {
         room(&mut parts, &mut left, 500).tasks.push(news);

@@ -13,6 +13,7 @@ use serde_json::Value;
 use crate::Bridge;
 use crate::ask::Ask;
 use crate::explain::Why;
+use crate::min_resources::is_placeholder;
 use crate::read::Kind;
 use crate::read::owner::{Role, Workload};
 use crate::read::pod::Pod;
@@ -64,6 +65,14 @@ fn replica_of(pod: &Pod) -> Option<(&Option<String>, &String)> {
     pod.member
         .as_ref()
         .map(|member| (&member.replica, &member.role))
+}
+
+/// How many tasks of a job count towards its gang's size.
+fn members_in(job: &PodJob) -> usize {
+    job.tasks
+        .iter()
+        .filter(|task| !is_placeholder(task))
+        .count()
 }
 
 /// False for a pod that can run without the others.
@@ -204,8 +213,11 @@ impl Bridge {
         if size == 1 && census.free.len() == 1 && id.kind == Kind::LeaderWorkerSet {
             return self.gather(id, census, 1, false);
         }
+        if size <= 1 && self.starts_with_placeholders(id, &census) {
+            return self.complete(id, census, 1);
+        }
         if size <= 1 || is_too_large && id.kind.is_elastic() {
-            return self.one_by_one(id, census.free, false);
+            return self.add_surplus(id, census);
         }
         let mut lacking = size.saturating_sub(census.present);
         let counts = |pod: &Pod| pod.is_alive() || census.present > 0 && pod.end.is_some();
@@ -226,8 +238,40 @@ impl Bridge {
         }
         match lacking > 0 {
             true => self.complete(id, census, lacking as usize),
-            false => self.one_by_one(id, census.free, false),
+            false => self.add_surplus(id, census),
         }
+    }
+
+    /// True if a group of one member has yet to start, and its `minResources` ask for more than that pod.
+    fn starts_with_placeholders(&mut self, id: &GangId, census: &Census) -> bool {
+        census.present == 0
+            && match census.queued.values().next() {
+                Some(job) => job.tasks.iter().any(is_placeholder),
+                None => census
+                    .free
+                    .get(..1)
+                    .and_then(|first| self.placeholders(id, first))
+                    .is_some(),
+            }
+    }
+
+    /// Schedules the pods beyond a gang's size.
+    fn add_surplus(&mut self, id: &GangId, mut census: Census) {
+        if id.kind.is_group()
+            && !census.free.is_empty()
+            && self.take_placeholders(&id.namespace, &census.workload, &mut census.free)
+        {
+            let (covered, first) = (self.covered(id, &census.free), self.submissions.len());
+            self.one_by_one(id, census.free.drain(..covered).collect(), true);
+            // Placeholders are about to be released for these jobs.
+            for pods in self.submissions[first..]
+                .iter_mut()
+                .flat_map(|(_, spec)| &mut spec.pods)
+            {
+                Arc::make_mut(pods).never_preempts = true;
+            }
+        }
+        self.one_by_one(id, census.free, false);
     }
 
     /// Makes a job of each pod, or of each multi-host replica of Ray.
@@ -419,7 +463,7 @@ impl Bridge {
         let largest = census
             .placed
             .values()
-            .map(|job| job.tasks.len() as u64)
+            .map(|job| members_in(job) as u64)
             .max()
             .filter(|size| *size > 1);
         let whole = self
@@ -460,7 +504,7 @@ impl Bridge {
         let kept = census
             .queued
             .values()
-            .find(|job| job.tasks.len() == lacking)
+            .find(|job| members_in(job) == lacking)
             .map(|job| job.id);
         for job in census.queued.values().filter(|job| Some(job.id) != kept) {
             self.stop(
@@ -498,7 +542,7 @@ impl Bridge {
     }
 
     /// Makes one job of the first `count` of these pods that can have a place.
-    fn gather(&mut self, id: &GangId, census: Census, count: usize, completes: bool) {
+    fn gather(&mut self, id: &GangId, census: Census, mut count: usize, completes: bool) {
         if census.free.len() + census.expected.len() < count && !self.explanations.are_due {
             return;
         }
@@ -518,6 +562,13 @@ impl Bridge {
         }
         if !ready.is_empty() {
             ready.extend(census.expected);
+        }
+        if census.present == 0 && !census.workload.is_empty() && ready.len() >= count {
+            let first = Vec::from_iter(ready[..count].iter().map(|(pod, _)| Arc::clone(pod)));
+            let placeholders = self.placeholders(id, &first).unwrap_or_default();
+            let end = count;
+            count += placeholders.len();
+            ready.splice(end..end, placeholders);
         }
         let short = || {
             format!(

@@ -19,7 +19,7 @@ use crate::explain::{WAITING, Why};
 use crate::read::Kind;
 use crate::read::amounts::Clash;
 use crate::read::pod::{End, Pod};
-use crate::read::workload::{GangKey, Member};
+use crate::read::workload::Member;
 use crate::write::{Verb, Write};
 
 /// A gang that has too many pods for a node keeps off it for so long: one of them alone would fit at once.
@@ -62,6 +62,10 @@ impl Bridge {
                 Err(why) => self.stop(&job, StopKind::Withdraw, why),
             };
         }
+        self.review_outcome(&job, &pods);
+        if job.may_resume && !self.has_eviction_begun(&seats) {
+            return self.stop(&job, StopKind::Resume, String::new());
+        }
         if job.stop.is_none() && !self.start_gang(&job, &seats) {
             return;
         }
@@ -103,20 +107,15 @@ impl Bridge {
         }
     }
 
-    /// What the deletion of one of its pods means for a job's outcome.
-    fn deletion_in(&self, job: &PodJob, pods: &[Arc<Pod>]) -> PodStep {
-        let has_pods = job.stop.is_none() && job.tasks.iter().any(|task| !task.pod.is_vacant);
-        let Some(key) =
-            GangKey::parse(&job.workload).filter(|key| has_pods && key.kind.has_result())
-        else {
-            return PodStep::Left;
-        };
-        match self.mirror.results.get(key.identity) {
-            Some(true) => PodStep::Dismissed,
-            Some(false) => PodStep::Aborted,
-            None if pods.iter().any(|pod| pod.runs && pod.is_alive()) => PodStep::Dismissed,
-            None => PodStep::Left,
-        }
+    /// True if a pod of a stopping job has ended, or its deletion was requested.
+    fn has_eviction_begun(&self, seats: &[Seat]) -> bool {
+        let mut live = seats
+            .iter()
+            .filter(|(task, _)| !task.has_ended && !task.pod.is_vacant);
+        live.any(|(_, pod)| {
+            let name = (pod.namespace.clone(), pod.name.clone());
+            !pod.is_alive() || self.under_way(Kind::Pod, name, &pod.version) == Some(Verb::Delete)
+        })
     }
 
     /// The next step for the pods that a job was submitted with. False if it gives up its places.

@@ -7,6 +7,7 @@ use berth_types::JobId;
 use serde_json::Value;
 
 use crate::Settings;
+use crate::outcome::Results;
 use crate::read::affinity::Term;
 use crate::read::claim::{Claim, DeviceClass, Requests, read_template};
 use crate::read::hints::Hints;
@@ -102,8 +103,7 @@ pub(crate) struct Mirror {
     pub(crate) allocated: Index<DeviceId, Name>,
     pub(crate) volumes: Volumes,
     pub(crate) workloads: BTreeMap<(Kind, Name), Workload>,
-    /// By [identity](Workload::identity): whether owners that are over have succeeded. They may be deleted before their pods.
-    pub(crate) results: BTreeMap<String, bool>,
+    pub(crate) results: Results,
     /// The selectors of PodDisruptionBudgets.
     pub(crate) budgets: BTreeMap<Name, Terms>,
     /// Everything, and whether the list that is under way has had it.
@@ -127,13 +127,14 @@ impl Mirror {
         );
         // The last word of a pod may be the first of its end.
         self.set(kind, name.clone(), Some(object), settings);
-        if kind.has_result()
-            && let Some(owner) = self.workloads.get(&(kind, name.clone()))
-        {
-            let result = (owner.is_over || !exists).then_some(owner.has_succeeded);
-            put(&mut self.results, owner.identity.clone(), result);
-        }
         if !exists {
+            if let Some(owner) = self
+                .workloads
+                .get(&(kind, name.clone()))
+                .filter(|_| kind.has_result())
+            {
+                self.results.abort(owner);
+            }
             self.set(kind, name, None, settings);
         }
     }
@@ -277,14 +278,22 @@ impl Mirror {
         let is_own = |own: &&GangId| {
             (own.kind, &own.namespace, &own.name) == (kind, &first.namespace, &first.name)
         };
-        self.due.gangs.extend(
-            self.gangs
-                .0
-                .range(&first..)
-                .map(|own| own.0)
-                .take_while(is_own)
-                .cloned(),
-        );
+        let has_ended = kind.has_result() && workload.as_ref().is_none_or(|owner| owner.is_over);
+        for (id, pods) in self
+            .gangs
+            .0
+            .range(&first..)
+            .take_while(|(id, _)| is_own(id))
+        {
+            self.due.gangs.insert(id.clone());
+            if has_ended {
+                self.due.pods.extend(pods.iter().cloned());
+            }
+        }
+        if kind.has_result() {
+            self.results
+                .update(self.workloads.get(&key), workload.as_ref());
+        }
         put(&mut self.workloads, key, workload);
     }
 
@@ -324,10 +333,12 @@ impl Mirror {
     /// A pod is known not to exist.
     pub(crate) fn bury(&mut self, uid: String) {
         let bound_for = self.pods.get(&uid).and_then(|own| own.bound_for);
+        let result_source = self.pods.get(&uid).map(|pod| pod.result_source.clone());
         self.gone.insert(uid.clone());
         self.set_pod(Pod {
             uid,
             bound_for,
+            result_source: result_source.unwrap_or_default(),
             end: Some(End::DELETED),
             ..Pod::default()
         });

@@ -252,6 +252,7 @@ impl Bridge {
             .map(|claim| gpus_in(claim.supported_requests()))
             .sum();
         task.gpus.len() as u64 == u64::from(ask.gpus) + gpus
+            && ask.slice_milligpu <= task.slice_milligpu
             && lent
                 .into_keys()
                 .all(|name| pod.claim_names().any(|named| named == *name))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use berth_types::node::MAX_GPUS;
-use berth_types::pods::{Kubelet, MAX_SELECTORS, PodNode};
+use berth_types::pods::{ForeignUse, Kubelet, MAX_SELECTORS, PodNode};
 
 use crate::Bridge;
 use crate::ask::{Gpus, Selector};
@@ -24,6 +24,8 @@ pub(crate) struct Site<'b> {
     is_replicated: bool,
     /// Of the pods that Berth has not placed.
     others: Load,
+    /// The part of that which system pods have.
+    system: Load,
     /// MIG devices, and GPUs as virtual machines get them.
     parts: Vec<&'b Device>,
     /// By the index of the GPU.
@@ -38,7 +40,7 @@ impl Bridge {
             Load::default(),
             node.plugin_gpus > 0 || node.has_renamed_replicas,
         );
-        let is_replicated = self.replicated.contains(name);
+        let (is_replicated, mut system) = (self.replicated.contains(name), Load::default());
         for pod in self.bound_to(name) {
             let amounts = &pod.load.amounts;
             // Pods keep their GPUs while the plugin is away.
@@ -49,6 +51,9 @@ impl Bridge {
                 .filter(|(_, task)| task.node == *name)
             else {
                 others.add(&pod.load);
+                if pod.is_system {
+                    system.add(&pod.load);
+                }
                 continue;
             };
             // What it was resized by, and its replicas if the plugin has gone back to whole GPUs.
@@ -75,6 +80,7 @@ impl Bridge {
             has_plugin,
             is_replicated,
             others,
+            system,
             parts,
             devices,
         })
@@ -253,14 +259,21 @@ impl Site<'_> {
             .count() as u64
     }
 
-    /// What is free now, and what would be without Berth's jobs. The CPUs and memory of plain jobs are not known here.
-    pub(crate) fn room(&self) -> [Room; 2] {
+    /// What is free now, what would be without Berth's jobs, and what without other schedulers' pods too.
+    /// The CPUs and memory of plain jobs are not known here.
+    pub(crate) fn room(&self) -> [Room; 3] {
         let taken = self.taken_gpus();
         let usable = (0..)
             .zip(&self.agent.gpus)
             .filter(|(index, gpu)| !gpu.is_out && !taken.contains(index));
         let free = usable.clone().filter(|(_, gpu)| !gpu.is_used).count();
-        [(free, &self.load(|_| true)), (usable.count(), &self.others)].map(|(gpus, load)| {
+        let (usable, foreign) = (usable.count(), self.foreign_gpus(&taken).len());
+        [
+            (free, &self.load(|_| true)),
+            (usable, &self.others),
+            (usable + foreign, &self.system),
+        ]
+        .map(|(gpus, load)| {
             [
                 gpus as u64,
                 self.left("cpu", load),
@@ -477,6 +490,39 @@ impl Site<'_> {
         gpus
     }
 
+    /// Those of the taken GPUs that Kubernetes has given to other pods, and does not withhold.
+    fn foreign_gpus(&self, taken: &[u16]) -> Vec<u16> {
+        if taken.is_empty() || self.is_replicated || self.unsafe_gpus().is_some() {
+            return Vec::new();
+        }
+        let taken = taken.iter().copied();
+        if self.has_plugin {
+            let offered = self
+                .node
+                .allocatable
+                .sum(&self.bridge.settings.gpu_resources);
+            return taken
+                .skip(self.agent.gpus.len().saturating_sub(offered as usize))
+                .collect();
+        }
+        let device = |gpu: u16| self.devices.get(usize::from(gpu)).copied().flatten();
+        taken
+            .filter(|gpu| device(*gpu).is_some_and(|device| !device.is_withheld))
+            .collect()
+    }
+
+    fn foreign_use(&self, taken: &[u16]) -> ForeignUse {
+        if !self.bridge.has_release_0_5() {
+            return ForeignUse::default();
+        }
+        let used = |name| self.left(name, &self.system) - self.left(name, &self.others);
+        ForeignUse {
+            gpus: self.foreign_gpus(taken),
+            millicpu: used("cpu").try_into().unwrap_or(u32::MAX),
+            mem_bytes: used("memory"),
+        }
+    }
+
     /// The selectors that it matches, as the masters know them.
     fn matched(&self) -> Vec<u64> {
         let mut matched = Vec::new();
@@ -508,6 +554,7 @@ impl Site<'_> {
             }
         };
         let is_known = self.bridge.knows_workloads;
+        let taken_gpus = self.taken_gpus();
         Kubelet {
             is_cordoned: is_known && self.node.is_cordoned,
             rejection: self
@@ -525,7 +572,8 @@ impl Site<'_> {
             millicpu: left("cpu").try_into().unwrap_or(u32::MAX),
             mem_bytes: left("memory"),
             picks_gpus: self.has_plugin,
-            taken_gpus: self.taken_gpus(),
+            foreign: self.foreign_use(&taken_gpus),
+            taken_gpus,
             selectors: self.matched(),
         }
     }

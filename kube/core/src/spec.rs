@@ -91,7 +91,7 @@ impl Bridge {
             never_preempts: wishes().any(|own| own.never_preempts),
             completes_gang,
             workload: with_accounting(workload, &accounting),
-            is_protected: false,
+            ..Pods::default()
         };
         let [queue, team, qos] = accounting;
         let spec = JobSpec {
@@ -258,6 +258,7 @@ impl Bridge {
                 .min(),
             resources: Resources {
                 milligpu: ask.gpus * MILLI,
+                slice_milligpu: ask.slice_milligpu,
                 millicpu: ask.millicpu,
                 mem_bytes: ask.mem_bytes,
                 per_node: per_node.filter(|most| *most < workers).unwrap_or(0),

@@ -20,7 +20,7 @@ use crate::subgroups::{self, MAX_PER_NODE, Subgroup, Subgroups};
 /// Between two searches for one job, and a twentieth more for each steered selector.
 const REPLAN_MS: u64 = 2_000;
 /// The masters may withhold nodes from a job, as for a reservation. So free domains are tried in turn, and busy ones more slowly.
-const TURN_MS: [u64; 2] = [30_000, 1_800_000];
+const TURN_MS: [u64; 3] = [30_000, 1_800_000, 1_800_000];
 /// Most domains that one search fills.
 const MAX_TRIES: u32 = 1_024;
 
@@ -107,8 +107,8 @@ struct Group<'b> {
 
 struct Host<'b> {
     node: &'b Node,
-    /// What is free now, and what would be without Berth's jobs.
-    room: [Room; 2],
+    /// See [`Site::room`](crate::site::Site::room).
+    room: [Room; 3],
     /// How many pods of each group it holds by their selectors.
     holds: Vec<u64>,
 }
@@ -365,7 +365,7 @@ impl Bridge {
         hosts
     }
 
-    /// `None` if the job would not fit even without Berth's other jobs. It prefers an arrangement for the subgroups that were submitted.
+    /// `None` if the job would not fit even on empty nodes. It prefers an arrangement for the subgroups that were submitted.
     fn search(&self, groups: &[Group], waited_ms: u64, submitted: &[u64]) -> Option<Steering> {
         let hosts = &self.hosts(groups);
         let views = Vec::from_iter(groups.iter().map(|group| self.view(group.selector, &[])));
@@ -389,8 +389,9 @@ impl Bridge {
         } else {
             1
         };
-        let (per_node, later) =
-            (1..=most).find_map(|per_node| Some((per_node, arrange(1, per_node)?)))?;
+        let (per_node, later) = (1..=2).find_map(|basis| {
+            (1..=most).find_map(|per_node| Some((per_node, arrange(basis, per_node)?)))
+        })?;
         let drafts = (per_node..=most)
             .find_map(|per_node| arrange(0, per_node))
             .into_iter()
@@ -495,6 +496,7 @@ impl Bridge {
         let asks = Vec::from_iter(job.tasks.iter().map(|task| Ask {
             selector: task.pod.selector,
             gpus: 0,
+            slice_milligpu: task.slice_milligpu,
             millicpu: task.millicpu,
             mem_bytes: task.mem_bytes,
         }));

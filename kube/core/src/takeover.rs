@@ -18,6 +18,7 @@ use crate::Bridge;
 use crate::ask::Ask;
 use crate::explain::{WAITING, Why};
 use crate::job::{Seat, mark, marked};
+use crate::min_resources::{fills, is_placeholder};
 use crate::read::Kind;
 use crate::read::owner::Workload;
 use crate::read::pod::Pod;
@@ -77,9 +78,10 @@ impl Bridge {
         {
             return self.still_lacks(job, task);
         }
+        let has_placeholders = job.tasks.iter().any(is_placeholder);
         if let Some(key) = GangKey::parse(&job.workload) {
             let reason = self.explanations.reasons.get(&job.id);
-            if key.kind.is_elastic()
+            if (key.kind.is_elastic() || has_placeholders)
                 && pods.len() > 1
                 && reason.is_some_and(|(code, _)| {
                     ["ReqNodeNotAvail", "BadConstraints"].contains(&code.as_str())
@@ -101,6 +103,9 @@ impl Bridge {
                 }
                 _ => {}
             }
+        }
+        if has_placeholders {
+            return self.still_reserves(job, pods);
         }
         let mut vacant = Vec::from_iter(
             job.tasks
@@ -196,6 +201,7 @@ impl Bridge {
         queued: &BTreeMap<JobId, Arc<PodJob>>,
     ) -> Vec<String> {
         let (mut openings, mut roles) = (self.openings(namespace, workload), Vec::new());
+        openings.retain(|(job, rank, _)| !is_placeholder(&job.tasks[*rank]));
         if least > 0 && ((openings.len() + self.occupied(namespace, workload)) as u64) < least {
             for (job, rank, _) in openings.drain(..) {
                 self.give_up(job.id, &job.tasks[rank]);
@@ -256,6 +262,34 @@ impl Bridge {
             }
         }
         roles
+    }
+
+    /// Takes the pods that fill a [placeholder](crate::min_resources) out of `free`. True if placeholders are left.
+    pub(crate) fn take_placeholders(
+        &mut self,
+        namespace: &str,
+        workload: &str,
+        free: &mut Vec<Arc<Pod>>,
+    ) -> bool {
+        let mut openings = self.openings(namespace, workload);
+        openings.retain(|(job, rank, _)| is_placeholder(&job.tasks[*rank]));
+        free.retain(|pod| {
+            let asked =
+                (!openings.is_empty() && self.release_mark(pod).is_none()).then(|| self.ask(pod));
+            let Some(Ok(ask)) = asked else { return true };
+            let suits = |(job, rank, _): &Opening| {
+                fills(&job.tasks[*rank], ask) && self.suits(job, *rank, pod, ask)
+            };
+            let found = openings
+                .iter()
+                .position(suits)
+                .map(|at| openings.remove(at));
+            if let Some((job, rank, true)) = &found {
+                self.hand_over(job, *rank, pod, false);
+            }
+            found.is_none()
+        });
+        !openings.is_empty()
     }
 
     fn best_opening(&self, openings: &[Opening], pod: &Pod, ask: Ask) -> Option<usize> {

@@ -1,12 +1,13 @@
 //! How long a task without a pod keeps its placement, and what becomes of it if its node takes no other pod.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_types::pods::{PodJob, PodStep, PodTask};
 
 use crate::Bridge;
+use crate::min_resources::is_placeholder;
 use crate::read::Kind;
 use crate::read::pod::Pod;
 use crate::read::workload::GangKey;
@@ -14,11 +15,11 @@ use crate::read::workload::GangKey;
 /// For a replacement, or for the restart of a whole gang.
 const REPLACEMENT_MS: u64 = 120_000;
 /// The Job controller backs off for up to ten minutes.
-const BACK_OFF_MS: u64 = 660_000;
+pub(crate) const BACK_OFF_MS: u64 = 660_000;
 /// For a pod that is created once others are ready.
 const READINESS_MS: u64 = 1_800_000;
 /// A pod that is pending for so long lacks room.
-const PENDING_MS: u64 = 10_000;
+pub(crate) const PENDING_MS: u64 = 10_000;
 /// For the masters to accept a placeholder.
 const SUBMISSION_MS: u64 = 2_000;
 
@@ -31,6 +32,8 @@ pub(crate) struct Peers {
     waiting: BTreeMap<String, Vec<bool>>,
     /// A pod of another stage finds no room, perhaps for the placements of this one.
     is_other_stage_stuck: bool,
+    /// The UIDs of the job's [placeholders](crate::min_resources) that have no pod and are still needed.
+    placeholders: BTreeSet<String>,
 }
 
 impl Peers {
@@ -73,6 +76,18 @@ impl Bridge {
                     .push(Arc::clone(pod)),
             }
         }
+        let has_pod = |task: &PodTask| {
+            self.mirror
+                .pods
+                .get(&task.pod.uid)
+                .is_some_and(|pod| pod.is_alive())
+        };
+        let empty = job
+            .tasks
+            .iter()
+            .filter(|task| is_placeholder(task) && !task.has_ended && !has_pod(task));
+        let needed = empty.take(self.needed_placeholders(job, &key).unwrap_or(0));
+        peers.placeholders = needed.map(|task| task.pod.uid.clone()).collect();
         peers
     }
 
@@ -108,6 +123,17 @@ impl Bridge {
         let owner = self.owner(key.kind, &job.namespace, key.name);
         let role = owner.and_then(|owner| owner.roles.get(&task.pod.role));
         match key.kind {
+            _ if is_placeholder(task) => {
+                let patience_ms = if task.pod.is_vacant {
+                    READINESS_MS
+                } else {
+                    REPLACEMENT_MS
+                };
+                return peers
+                    .placeholders
+                    .contains(&task.pod.uid)
+                    .then_some(patience_ms);
+            }
             _ if self.unplaced(job, task, peers) == Some(0) => return None,
             // A group does not say whether pods will come.
             kind if kind.is_group() => return (alive > 0).then_some(REPLACEMENT_MS),

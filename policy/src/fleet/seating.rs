@@ -46,6 +46,7 @@ impl Seated {
                 gpu: *gpu,
                 milligpu: MILLI,
             }],
+            slice_milligpu: 0,
         };
         ranked.map(slot).collect()
     }

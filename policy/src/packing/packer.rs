@@ -325,6 +325,7 @@ impl<R: Rule> Packer<R> {
                         .iter()
                         .map(share)
                         .collect(),
+                    slice_milligpu: 0,
                 });
             }
             self.fleet.take(seat, &of_all, &gpus);

@@ -37,6 +37,7 @@ impl From<&TaskPlacement> for v1::TaskPlacement {
             group: p.group.into(),
             node: p.node.0,
             gpus: wire(&p.gpus),
+            slice_milligpu: p.slice_milligpu,
         }
     }
 }
@@ -50,6 +51,7 @@ impl TryFrom<v1::TaskPlacement> for TaskPlacement {
             group: narrow(p.group, "group")?,
             node: NodeId(p.node),
             gpus: list(p.gpus, "gpus")?,
+            slice_milligpu: p.slice_milligpu,
         })
     }
 }

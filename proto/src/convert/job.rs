@@ -40,6 +40,7 @@ impl From<&Resources> for v1::Resources {
             gpu_mem_bytes: r.gpu_mem_bytes,
             ports: r.ports,
             cpus_by_gpus: r.cpus_by_gpus,
+            slice_milligpu: r.slice_milligpu,
             per_node: r.per_node,
             counted: r.counted.as_map().clone(),
         }
@@ -56,6 +57,7 @@ impl From<v1::Resources> for Resources {
             gpu_mem_bytes: r.gpu_mem_bytes,
             ports: r.ports,
             cpus_by_gpus: r.cpus_by_gpus,
+            slice_milligpu: r.slice_milligpu,
             per_node: r.per_node,
             counted: r.counted.into_iter().collect(),
         }

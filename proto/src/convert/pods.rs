@@ -2,8 +2,8 @@
 
 use berth_api::{Request, Response};
 use berth_types::pods::{
-    Kubelet, PodGpu, PodJob, PodNews, PodNode, PodQuery, PodRef, PodReport, PodStep, PodStop,
-    PodTakeover, PodTask, PodWork, Pods, StopKind,
+    ForeignUse, Kubelet, OwnerResult, PodGpu, PodJob, PodNews, PodNode, PodQuery, PodRef,
+    PodReport, PodStep, PodStop, PodTakeover, PodTask, PodWork, Pods, StopKind,
 };
 use berth_types::{ApiError, Epoch, JobId};
 
@@ -34,6 +34,27 @@ fn gpus_from(all: &[u32], field: &str) -> Result<Vec<u16>, DecodeError> {
     all.iter().map(|gpu| narrow(*gpu, field)).collect()
 }
 
+fn result_to(result: OwnerResult) -> i32 {
+    i32::from(match result {
+        OwnerResult::Pending => v1::OwnerResult::Pending,
+        OwnerResult::Succeeded => v1::OwnerResult::Succeeded,
+        OwnerResult::Failed => v1::OwnerResult::Failed,
+        OwnerResult::Aborted => v1::OwnerResult::Aborted,
+        OwnerResult::Unknown => v1::OwnerResult::Unknown,
+    })
+}
+
+fn result_from(number: i32) -> Option<OwnerResult> {
+    Some(match v1::OwnerResult::try_from(number).ok()? {
+        v1::OwnerResult::Unspecified => return None,
+        v1::OwnerResult::Pending => OwnerResult::Pending,
+        v1::OwnerResult::Succeeded => OwnerResult::Succeeded,
+        v1::OwnerResult::Failed => OwnerResult::Failed,
+        v1::OwnerResult::Aborted => OwnerResult::Aborted,
+        v1::OwnerResult::Unknown => OwnerResult::Unknown,
+    })
+}
+
 impl From<Pods> for v1::PodSet {
     fn from(p: Pods) -> Self {
         Self {
@@ -58,6 +79,9 @@ impl From<v1::PodSet> for Pods {
             completes_gang: p.completes_gang,
             workload: p.workload,
             is_protected: p.is_protected,
+            // Only the masters set these.
+            owner_result: None,
+            may_resume: false,
         }
     }
 }
@@ -70,6 +94,9 @@ impl From<Kubelet> for v1::Kubelet {
             mem_bytes: k.mem_bytes,
             picks_gpus: k.picks_gpus,
             taken_gpus: each(k.taken_gpus),
+            foreign_gpus: each(k.foreign.gpus),
+            foreign_millicpu: k.foreign.millicpu,
+            foreign_mem_bytes: k.foreign.mem_bytes,
             selectors: k.selectors,
             is_cordoned: k.is_cordoned,
             rejection: k.rejection,
@@ -88,6 +115,11 @@ impl TryFrom<v1::Kubelet> for Kubelet {
             mem_bytes: k.mem_bytes,
             picks_gpus: k.picks_gpus,
             taken_gpus: gpus_from(&k.taken_gpus, "taken_gpus")?,
+            foreign: ForeignUse {
+                gpus: gpus_from(&k.foreign_gpus, "foreign_gpus")?,
+                millicpu: k.foreign_millicpu,
+                mem_bytes: k.foreign_mem_bytes,
+            },
             selectors: k.selectors,
             is_cordoned: k.is_cordoned,
             rejection: k.rejection,
@@ -102,6 +134,7 @@ impl From<&PodStop> for v1::PodStop {
             StopKind::Withdraw => Kind::Withdraw,
             StopKind::Retry => Kind::Retry,
             StopKind::Evict => Kind::Evict,
+            StopKind::Resume => Kind::Resume,
         };
         Self {
             job: s.job.0,
@@ -120,6 +153,7 @@ impl TryFrom<v1::PodStop> for PodStop {
             Kind::Withdraw => StopKind::Withdraw,
             Kind::Retry => StopKind::Retry,
             Kind::Evict => StopKind::Evict,
+            Kind::Resume => StopKind::Resume,
             Kind::Unspecified => return Err(DecodeError::unknown("kind", s.kind)),
         };
         Ok(Self {
@@ -207,6 +241,11 @@ impl From<&PodReport> for v1::PodReport {
             stops: wire(&r.stops),
             tasks: wire(&r.tasks),
             takeovers: wire(&r.takeovers),
+            owner_results: r
+                .owner_results
+                .iter()
+                .map(|(job, result)| (job.0, result_to(*result)))
+                .collect(),
             protected: r.protected.iter().map(|(job, is)| (job.0, *is)).collect(),
         }
     }
@@ -218,7 +257,12 @@ impl TryFrom<v1::PodReport> for Request {
     fn try_from(r: v1::PodReport) -> Result<Self, DecodeError> {
         let nodes = r.nodes.into_iter();
         let kubelets = nodes.map(|node| Ok((node.name, optional(node.kubelet, "nodes.kubelet")?)));
+        let results = r.owner_results.into_iter().map(|(job, number)| {
+            let result = result_from(number).map(|result| (JobId(job), result));
+            result.ok_or_else(|| DecodeError::unknown("owner_results", number))
+        });
         Ok(Request::ReportPods(Box::new(PodReport {
+            owner_results: results.collect::<Result<_, _>>()?,
             kubelets: kubelets.collect::<Result<_, DecodeError>>()?,
             stops: list(r.stops, "stops")?,
             tasks: list(r.tasks, "tasks")?,
@@ -260,6 +304,7 @@ impl From<PodJob> for v1::PodJob {
             mem_bytes: t.mem_bytes,
             node: t.node,
             gpus: each(t.gpus),
+            slice_milligpu: t.slice_milligpu,
             runs: t.runs,
             has_ended: t.has_ended,
         };
@@ -269,6 +314,8 @@ impl From<PodJob> for v1::PodJob {
             cluster: j.cluster,
             namespace: j.namespace,
             tasks: j.tasks.into_iter().map(task).collect(),
+            owner_result: j.owner_result.map_or(0, result_to),
+            may_resume: j.may_resume,
             stop: j.stop,
             is_disrupted: j.is_disrupted,
             is_evicted: j.is_evicted,
@@ -288,6 +335,7 @@ impl TryFrom<v1::PodTask> for PodTask {
             mem_bytes: t.mem_bytes,
             node: t.node,
             gpus: gpus_from(&t.gpus, "gpus")?,
+            slice_milligpu: t.slice_milligpu,
             runs: t.runs,
             has_ended: t.has_ended,
         })
@@ -304,6 +352,8 @@ impl TryFrom<v1::PodJob> for PodJob {
             cluster: j.cluster,
             namespace: j.namespace,
             tasks: list(j.tasks, "tasks")?,
+            owner_result: result_from(j.owner_result),
+            may_resume: j.may_resume,
             stop: j.stop,
             is_disrupted: j.is_disrupted,
             is_evicted: j.is_evicted,
@@ -355,6 +405,7 @@ impl TryFrom<Response> for v1::PodWork {
             version: w.version,
             is_whole: w.is_whole,
             knows_workloads: w.knows_workloads,
+            cluster_version: w.cluster_version,
             jobs: each(w.jobs),
             ended: w.ended.iter().map(|job| job.0).collect(),
             nodes: each(w.nodes),
@@ -373,6 +424,7 @@ impl TryFrom<v1::PodWork> for PodWork {
             version: w.version,
             is_whole: w.is_whole,
             knows_workloads: w.knows_workloads,
+            cluster_version: w.cluster_version,
             jobs: list(w.jobs, "jobs")?,
             ended: w.ended.into_iter().map(JobId).collect(),
             nodes: list(w.nodes, "nodes")?,

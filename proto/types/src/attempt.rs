@@ -21,6 +21,9 @@ pub struct TaskPlacement {
     pub node: NodeId,
     /// GPU shares held, ordered by GPU.
     pub gpus: Vec<GpuShare>,
+    /// Its group's [`slice_milligpu`](crate::Resources::slice_milligpu).
+    #[serde(default)]
+    pub slice_milligpu: u32,
 }
 
 /// How far a task has come, as committed.
@@ -197,10 +200,8 @@ impl PastAttempt {
 impl TaskPlacement {
     /// Thousandths of GPUs that it holds.
     pub fn milligpu(&self) -> u64 {
-        self.gpus
-            .iter()
-            .map(|share| u64::from(share.milligpu))
-            .sum()
+        let shares = self.gpus.iter().map(|share| u64::from(share.milligpu));
+        shares.sum::<u64>() + u64::from(self.slice_milligpu)
     }
 }
 

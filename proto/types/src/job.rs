@@ -418,7 +418,7 @@ impl JobSpec {
     pub fn min_milligpu(&self) -> u64 {
         let groups = self.groups.iter();
         groups
-            .map(|g| u64::from(g.min_workers) * u64::from(g.resources.milligpu))
+            .map(|g| u64::from(g.min_workers) * g.resources.charged_milligpu())
             .fold(0, u64::saturating_add)
     }
 
@@ -448,6 +448,12 @@ impl JobSpec {
         }
         if let Some(pods) = &self.pods {
             pods.faults(self, &mut faults);
+        } else if self.has_slices() {
+            faults.push(Fault::new(
+                "slice_milligpu",
+                "only pods have GPU slices",
+                "request a share of a GPU with `milligpu`",
+            ));
         }
         name_faults("queue", &self.queue, &mut faults);
         name_faults("user", &self.user, &mut faults);

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::name_faults;
 use crate::node::MAX_GPUS;
+use crate::rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::{Epoch, Fault, JobId, JobSpec, Layer, LostNodeRule, MILLI, RestartSpec, TaskKey};
 
 /// Most pods of one job.
@@ -38,6 +39,38 @@ pub struct Pods {
     /// A disruption budget covers one of them, or their gang has surplus pods, so other jobs are preempted first.
     #[serde(default)]
     pub is_protected: bool,
+    /// As a bridge has last reported it. Without one, the job completes once one role has exited 0.
+    #[serde(default)]
+    pub owner_result: Option<OwnerResult>,
+    /// The job is being preempted for one that has started elsewhere, so a bridge may [resume](StopKind::Resume) it.
+    #[serde(default)]
+    pub may_resume: bool,
+}
+
+/// What the owner of a workload says of it. Written to the log: the list is append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OwnerResult {
+    /// The owner has not finished.
+    Pending,
+    /// The owner reports success.
+    Succeeded,
+    /// The owner reports failure.
+    Failed,
+    /// The owner was deleted or suspended before it finished.
+    Aborted,
+    /// No owner reports a result, or no bridge has seen it.
+    Unknown,
+}
+
+impl OwnerResult {
+    /// True if this report replaces the recorded result. A bridge that lags or has restarted may know less than the log.
+    pub fn replaces(self, recorded: Option<Self>) -> bool {
+        match recorded {
+            Some(Self::Succeeded | Self::Failed) => false,
+            Some(Self::Aborted) if self == Self::Unknown => false,
+            _ => recorded != Some(self),
+        }
+    }
 }
 
 /// One pod.
@@ -84,6 +117,20 @@ pub struct Kubelet {
     /// Its domains by layer (nvlink, rack, pod, spine), which count where its agent names none.
     #[serde(default)]
     pub topology: BTreeMap<String, String>,
+    /// What becomes available once the pods of other schedulers have ended.
+    #[serde(default)]
+    pub foreign: ForeignUse,
+}
+
+/// What other schedulers' pods use of a node. DaemonSets and other system pods are left out, because they never end.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignUse {
+    /// A part of [`Kubelet::taken_gpus`].
+    pub gpus: Vec<u16>,
+    /// CPUs in thousandths.
+    pub millicpu: u32,
+    /// Host memory.
+    pub mem_bytes: u64,
 }
 
 /// What a bridge has seen. Repeating it changes nothing.
@@ -101,6 +148,9 @@ pub struct PodReport {
     /// By job: see [`Pods::is_protected`].
     #[serde(default)]
     pub protected: BTreeMap<JobId, bool>,
+    /// By job. Recorded before `tasks`.
+    #[serde(default)]
+    pub owner_results: BTreeMap<JobId, OwnerResult>,
 }
 
 /// A task gets another pod, and keeps its placement. It does not run until that pod does; with the same UID, it waits for a replacement.
@@ -136,6 +186,8 @@ pub enum StopKind {
     Retry,
     /// It leaves with the rest of its gang.
     Evict,
+    /// Its eviction has not begun and is cancelled, if it [may resume](Pods::may_resume).
+    Resume,
 }
 
 /// A pod has come further.
@@ -198,6 +250,9 @@ pub struct PodWork {
     /// The cluster version allows workloads, takeovers, cordons, topology and disruption budgets.
     #[serde(default)]
     pub knows_workloads: bool,
+    /// Tells a bridge what it may report. 0 from masters before release 0.5.0.
+    #[serde(default)]
+    pub cluster_version: u32,
 }
 
 /// A job as a bridge needs it.
@@ -225,6 +280,12 @@ pub struct PodJob {
     /// As last reported.
     #[serde(default)]
     pub is_protected: bool,
+    /// See [`Pods::owner_result`].
+    #[serde(default)]
+    pub owner_result: Option<OwnerResult>,
+    /// See [`Pods::may_resume`].
+    #[serde(default)]
+    pub may_resume: bool,
 }
 
 /// A pod and its place.
@@ -244,6 +305,9 @@ pub struct PodTask {
     pub runs: bool,
     /// The log has its end.
     pub has_ended: bool,
+    /// See [`Resources::slice_milligpu`](crate::Resources::slice_milligpu).
+    #[serde(default)]
+    pub slice_milligpu: u32,
 }
 
 /// A node as a bridge needs it.
@@ -289,8 +353,23 @@ impl PodRef {
 }
 
 impl PodReport {
+    /// The first cluster version whose masters know all that it says.
+    pub fn since(&self) -> u32 {
+        let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
+        if !self.owner_results.is_empty()
+            || self.stops.iter().any(|stop| stop.kind == StopKind::Resume)
+            || kubelets.any(|kubelet| kubelet.foreign != ForeignUse::default())
+        {
+            RELEASE_0_5
+        } else if self.needs_workloads() {
+            REQUESTS_SINCE
+        } else {
+            RELEASE_0_3
+        }
+    }
+
     /// True if it says something that needs [`PodWork::knows_workloads`].
-    pub fn needs_workloads(&self) -> bool {
+    fn needs_workloads(&self) -> bool {
         let mut kubelets = self.kubelets.iter().flat_map(|(_, kubelet)| kubelet);
         !self.takeovers.is_empty()
             || !self.protected.is_empty()
@@ -416,7 +495,7 @@ impl Kubelet {
                 hint,
             ));
         }
-        if self.taken_gpus.len() > MAX_GPUS {
+        if self.taken_gpus.len().max(self.foreign.gpus.len()) > MAX_GPUS {
             faults.push(Fault::new(
                 "kubelet.taken_gpus",
                 "too many",
@@ -428,6 +507,13 @@ impl Kubelet {
 }
 
 impl JobSpec {
+    /// True if a group is charged for [GPU slices](crate::Resources::slice_milligpu).
+    pub(crate) fn has_slices(&self) -> bool {
+        self.groups
+            .iter()
+            .any(|group| group.resources.slice_milligpu > 0)
+    }
+
     /// See [`Pods::is_protected`].
     pub fn has_disruption_budget(&self) -> bool {
         self.pods.as_ref().is_some_and(|pods| pods.is_protected)

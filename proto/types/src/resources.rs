@@ -30,12 +30,21 @@ pub struct Resources {
     /// Scratch space, bandwidth and custom resources per worker.
     #[serde(default)]
     pub counted: crate::Counts,
+    /// What a pod's MIG instances, time-sliced replicas and VFIO devices count as against limits, quotas and budgets. Kubernetes
+    /// allocates those, so they take none of the GPUs that the masters place.
+    #[serde(default)]
+    pub slice_milligpu: u32,
 }
 
 /// Most ports that one worker may ask for.
 pub const MAX_PORTS: u32 = 64;
 
 impl Resources {
+    /// Thousandths of GPUs that one worker is charged for.
+    pub fn charged_milligpu(&self) -> u64 {
+        u64::from(self.milligpu) + u64::from(self.slice_milligpu)
+    }
+
     /// Number of distinct GPU devices that one worker touches.
     pub fn devices(&self) -> u32 {
         self.milligpu.div_ceil(MILLI)

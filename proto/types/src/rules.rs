@@ -74,6 +74,9 @@ impl JobSpec {
 
     /// The first cluster version whose masters know all that it says. Older ones would pass over the rest.
     pub fn since(&self) -> u32 {
+        if self.has_slices() {
+            return RELEASE_0_5;
+        }
         let is_limited = (self.service.as_ref()).is_some_and(|spec| spec.max_concurrency.is_some());
         if self.has_roles()
             || self.restart.change_gpu_type

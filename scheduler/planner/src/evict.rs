@@ -1,5 +1,6 @@
 //! Evictions: only inside a bundle whose starts are proven to fit once the evicted are gone.
 
+mod bypass;
 pub(crate) mod price;
 pub(crate) mod reclaim;
 
@@ -14,28 +15,31 @@ use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::preemption::{can_restart, needs_checkpoint};
 use crate::guarantees::size::may_resize;
 use crate::place::Placed;
-use crate::policy::Action;
+use crate::policy::{Action, Proposal};
 use crate::queues::own_milligpu;
 use crate::resize::in_place::{self, overlap};
 use crate::round::{Refused, Round, StartRequest};
 use berth_state::apply::MAX_RESERVATIONS;
 use berth_state::command::{Bundle, Eviction, Start};
-use berth_state::{Job, Reservation, State, held_milligpu};
+use berth_state::{Job, State, held_milligpu};
 
 const SCALED: &str = "gets the number of workers that was asked for";
-/// A job waits so long for evicted pods before it looks for other resources, which others may be waiting for.
-const VACATING_MS: u64 = 10_000;
 
 impl<'a> Round<'a> {
     /// Reservations come first: what they waited for is gone, so their jobs start exactly there.
-    pub(crate) fn start_reserved(&mut self) {
+    ///
+    /// Given the round's proposal, jobs whose victims are slow to end may [`bypass`] them.
+    pub(crate) fn start_reserved(&mut self, proposal: Option<&Proposal>) {
+        let mut rivals = proposal.map(bypass::Rivals::new);
         let state = &self.view.state;
         for (id, reservation) in &state.reservations {
             let Some(job) = state.jobs.get(id).filter(|job| job.is_pending()) else {
                 continue;
             };
             if !reservation.waits_for.is_empty() {
-                if self.bypass(job, reservation).is_some() {
+                if let Some(rivals) = &mut rivals
+                    && self.bypass(job, reservation, rivals).is_some()
+                {
                     continue;
                 }
                 let ids: Vec<JobId> = reservation.waits_for.iter().map(|(job, _)| *job).collect();
@@ -74,39 +78,6 @@ impl<'a> Round<'a> {
                 starts: vec![start],
             });
         }
-    }
-
-    /// Starts a job whose victims are slow to end on resources that are free now, which may be its reserved ones.
-    fn bypass(&mut self, job: &'a Job, reservation: &Reservation) -> Option<()> {
-        let is_due = reservation.since_ms + VACATING_MS <= self.view.now_ms;
-        if !is_due || !self.view.state.may_bypass(reservation) || self.is_spent() {
-            return None;
-        }
-        let request = StartRequest {
-            job: job.id,
-            workers: None,
-            slots: None,
-            why: "",
-        };
-        self.hold_ahead_of(job);
-        self.give(job, &reservation.placements);
-        let found = self.place_all(&[job], &[(job, request)]);
-        // Others can have those from the next round on.
-        self.take(job, &reservation.placements, Leeway::ALL);
-        self.drop_holds();
-        let (placed, leeway) = found.ok()?.pop()?;
-        let start = self.start(
-            job,
-            &placed,
-            "does not wait for the pods that it has preempted",
-        )?;
-        self.take(job, &placed.tasks, leeway);
-        self.try_for_team(job, &placed.tasks, true);
-        self.push(Bundle {
-            evictions: Vec::new(),
-            starts: vec![start],
-        });
-        Some(())
     }
 
     /// Moves jobs off nodes that drain with eviction, each as soon as it can restart elsewhere and not before.

@@ -117,6 +117,7 @@ pub fn place(
             group,
             node: capacity.seats[seat as usize].id,
             gpus,
+            slice_milligpu: shape.groups[usize::from(group)].resources.slice_milligpu,
         })
         .collect();
     slots::are_apart(shape.groups, &tasks).then(|| Placed {

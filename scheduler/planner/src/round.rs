@@ -155,7 +155,7 @@ impl<'a> Round<'a> {
         self.by_priority = proposal.by_priority;
         self.placer = proposal.placer.as_deref();
         if self.view.state.alarm.is_none() {
-            self.start_reserved();
+            self.start_reserved(Some(proposal));
             self.evict_drained();
             self.resize_scaled();
             self.replace_workers();

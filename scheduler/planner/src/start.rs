@@ -278,7 +278,8 @@ impl<'a> Round<'a> {
             return Ok(None);
         };
         let (view, shape) = (self.view, self.shapes.get(shape));
-        let is_open = request.slots != Some(&found.tasks) && shape.least_milligpu() > 0;
+        let has_gpus = found.tasks.iter().any(|task| !task.gpus.is_empty());
+        let is_open = request.slots != Some(&found.tasks) && has_gpus;
         let Some(placer) = self.placer.filter(|_| is_open) else {
             let search = (&mut self.capacity, leeway, &mut self.checks);
             let near = near_datasets(search, &view.state, job, shape, &found);

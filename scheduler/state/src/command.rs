@@ -533,7 +533,7 @@ impl Command {
             Command::Bootstrap { .. } => 0,
             Command::RecordOperation(_) => RELEASE_0_5,
             Command::RenewWindows => REQUESTS_SINCE,
-            Command::RecordPods(report) if report.needs_workloads() => REQUESTS_SINCE,
+            Command::RecordPods(report) if report.since() > RELEASE_0_3 => report.since(),
             Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
             Command::MoveJobs(_) | Command::OrderNode(..) | Command::ApplyConfig(..) => {
                 REQUESTS_SINCE

@@ -255,11 +255,7 @@ pub fn node_reason(state: &State, node: &Node, connected: bool) -> String {
 
 /// A node; `connected` is what the leader knows, and how it isolates tasks is for the leader to add.
 pub fn node_view(state: &State, node: &Node, connected: bool, telemetry: &Telemetry) -> NodeView {
-    let mut used_milligpu = Vec::from_iter(
-        node.gpus
-            .iter()
-            .map(|gpu| gpu.milligpu.min(berth_types::MILLI)),
-    );
+    let mut used_milligpu = Vec::from_iter(node.gpus.iter().map(crate::GpuUse::in_use));
     let orphans = node
         .orphans
         .iter()

@@ -262,6 +262,7 @@ fn running(id: JobId, node: NodeId, gpu: u16) -> Job {
             gpu,
             milligpu: MILLI,
         }],
+        slice_milligpu: 0,
     };
     job.epoch = Epoch(1);
     job.attempt = Some(Box::new(Attempt {

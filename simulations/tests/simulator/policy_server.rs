@@ -278,6 +278,7 @@ fn small() -> v1::ProposeRequest {
             gpu: 1,
             milligpu: 1000,
         }],
+        slice_milligpu: 0,
     };
     let job = |id, gpus, tasks| v1::KnownJob {
         id,

@@ -82,6 +82,7 @@ fn action(job: JobId, rng: &mut ChaCha8Rng) -> Action {
                         milligpu: number(rng, 2_000),
                     })
                     .collect(),
+                slice_milligpu: 0,
             };
             let slots = (0..number(rng, 4)).map(|rank| slot(rank, rng)).collect();
             match number(rng, 4) {

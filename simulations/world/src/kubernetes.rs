@@ -183,6 +183,29 @@ impl Kubernetes {
         self.patch(Kind::Pod, &format!("pod-{}", self.log.len()), &pod);
     }
 
+    /// A JobSet succeeds with its launcher, and is deleted with its workers at once.
+    fn complete(&mut self, group: &str, pods: &[(String, bool)]) {
+        for (name, _) in pods {
+            match self.objects[&(Kind::Pod, name.clone())]["metadata"]["labels"][ROLE] == "worker" {
+                true => self.delete(Kind::Pod, name),
+                false => self.patch(
+                    Kind::Pod,
+                    name,
+                    &json!({ "status": { "phase": "Succeeded" } }),
+                ),
+            }
+        }
+        if self.objects.contains_key(&(Kind::JobSet, group.into())) {
+            let conditions = json!([{ "type": "Completed", "status": "True" }]);
+            self.patch(
+                Kind::JobSet,
+                group,
+                &json!({ "status": { "conditions": conditions } }),
+            );
+            self.remove(Kind::JobSet, group);
+        }
+    }
+
     /// Replaces pods, ends gangs whose work is done, and collects claims without a pod.
     pub(crate) fn control(&mut self, now_ms: u64, step_ms: u64) {
         for number in 0..self.gangs.len() {
@@ -216,14 +239,7 @@ impl Kubernetes {
                 if !gang.is_done {
                     continue;
                 }
-                self.remove(Kind::JobSet, &group);
-                for (name, _) in pods {
-                    self.patch(
-                        Kind::Pod,
-                        &name,
-                        &json!({ "status": { "phase": "Succeeded" } }),
-                    );
-                }
+                self.complete(&group, &pods);
             }
         }
         let orphans = self.all(Kind::Claim).filter(|(_, claim)| {

@@ -59,7 +59,7 @@ rules:
     resources: [trainjobs]
     verbs: [list, watch]
   - apiGroups: [ray.io]
-    resources: [rayclusters]
+    resources: [rayclusters, rayjobs]
     verbs: [list, watch]
   {{- if .Values.bridge.readSparkConfig }}
   # Which executors a Spark driver will ask for. Kubernetes cannot limit this to the names spark-drv-*.

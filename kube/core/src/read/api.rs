@@ -61,8 +61,9 @@ objects! {
     SchedulingGroup { pod_group_name: Option<String> }
     Container {
         name: String, image: String, restart_policy: String, resources: Resources, ports: Vec<Port>,
-        command: Vec<String>, args: Vec<String>, env: Vec<Reference>,
+        command: Vec<String>, args: Vec<String>, env: Vec<Variable>, env_from: Vec<IgnoredAny>,
     }
+    Variable { name: String, value: Value, value_from: Value }
     Port { container_port: u64, host_port: u64, host_ip = "hostIP": String, protocol: Option<String> }
     PodVolume { name: String, config_map: Reference, ephemeral: Present, persistent_volume_claim: Option<VolumeSource> }
     VolumeSource { claim_name: String }

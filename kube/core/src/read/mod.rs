@@ -9,6 +9,7 @@ pub(crate) mod hints;
 pub(crate) mod node;
 pub(crate) mod owner;
 pub(crate) mod pod;
+mod rendezvous;
 pub(crate) mod rules;
 pub(crate) mod spark;
 pub(crate) mod volume;
@@ -44,6 +45,8 @@ pub enum Kind {
     XgboostJob,
     PaddleJob,
     RayCluster,
+    /// Only its result is read, which is that of its RayCluster.
+    RayJob,
     /// Only its labels and annotations are read. Its JobSet has the same name.
     TrainJob,
     DisruptionBudget,
@@ -54,7 +57,7 @@ pub enum Kind {
 
 impl Kind {
     /// All that are watched.
-    pub const ALL: [Kind; 24] = [
+    pub const ALL: [Kind; 25] = [
         Kind::Pod,
         Kind::Node,
         Kind::Volume,
@@ -76,6 +79,7 @@ impl Kind {
         Kind::XgboostJob,
         Kind::PaddleJob,
         Kind::RayCluster,
+        Kind::RayJob,
         Kind::TrainJob,
         Kind::DisruptionBudget,
         Kind::ClaimTemplate,
@@ -96,7 +100,7 @@ impl Kind {
 
     /// True if its status says whether it has succeeded.
     pub(crate) fn has_result(self) -> bool {
-        matches!(self, Kind::Job | Kind::JobSet) || self.is_kubeflow()
+        matches!(self, Kind::Job | Kind::JobSet | Kind::RayJob) || self.is_kubeflow()
     }
 
     pub(crate) fn is_kubeflow(self) -> bool {
@@ -129,6 +133,7 @@ impl Kind {
             Kind::XgboostJob => ("kubeflow.org", "xgboostjobs", None),
             Kind::PaddleJob => ("kubeflow.org", "paddlejobs", None),
             Kind::RayCluster => ("ray.io", "rayclusters", None),
+            Kind::RayJob => ("ray.io", "rayjobs", None),
             Kind::TrainJob => ("trainer.kubeflow.org", "trainjobs", None),
             Kind::DisruptionBudget => ("policy", "poddisruptionbudgets", None),
         }

@@ -52,6 +52,7 @@ pub(crate) struct Node {
     pub(crate) is_ready: bool,
     pub(crate) is_cordoned: bool,
     pub(crate) allocatable: Amounts,
+    pub(crate) capacity: Amounts,
     /// Those of a device plugin, healthy or not.
     pub(crate) plugin_gpus: u64,
     pub(crate) has_renamed_replicas: bool,
@@ -108,6 +109,7 @@ impl Node {
             allocatable: Amounts::read(&status.allocatable),
             plugin_gpus: capacity.sum(&settings.gpu_resources),
             has_renamed_replicas: settings.has_renamed_replicas(&capacity),
+            capacity,
         }
     }
 

@@ -6,9 +6,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::amounts::Amounts;
+use super::api::Quantities;
 use super::hints::ACCOUNTING;
-use super::workload::{EXCLUSIVE, MAX_EXCLUSIVE, RAY_HEAD, SET, is_exclusive};
-use super::{Kind, spark};
+use super::workload::{EXCLUSIVE, MAX_EXCLUSIVE, RAY_HEAD, SET, is_exclusive, ray_identity};
+use super::{Kind, spark, text};
 use crate::Settings;
 
 /// What a controller's object says of its pods.
@@ -30,6 +32,9 @@ pub(crate) struct Workload {
     /// Finished, suspended or being deleted: no more pods will come.
     pub(crate) is_over: bool,
     pub(crate) has_succeeded: bool,
+    pub(crate) has_failed: bool,
+    /// Of a PodGroup: what its pods need together, including those that are yet to be created.
+    pub(crate) min_resources: Amounts,
     pub(crate) unsupported: Option<&'static str>,
 }
 
@@ -95,6 +100,7 @@ objects! {
 
     struct PodGroup {
         min_member: Option<u64>,
+        min_resources: Option<Quantities>,
         scheduling_policy: SchedulingPolicy,
         #[serde(flatten)]
         others: BTreeMap<String, Value>,
@@ -414,6 +420,30 @@ fn of_ray_cluster(ray: RayCluster, settings: &Settings) -> Workload {
     }
 }
 
+/// A RayJob that selects an existing cluster says nothing of that cluster's result, and has no identity.
+fn of_ray_job(job: &Value) -> Workload {
+    let (meta, status) = (&job["metadata"], &job["status"]);
+    let selector = job["spec"]["clusterSelector"].as_object();
+    let cluster = status["rayClusterName"]
+        .as_str()
+        .filter(|_| selector.is_none_or(|labels| labels.is_empty()));
+    let has_succeeded = status["jobStatus"] == "SUCCEEDED";
+    let has_failed = status["jobStatus"] == "FAILED" || status["jobDeploymentStatus"] == "Failed";
+    Workload {
+        identity: cluster
+            .map(|name| ray_identity(&text(&meta["namespace"]), name))
+            .unwrap_or_default(),
+        is_over: has_succeeded
+            || has_failed
+            || status["jobStatus"] == "STOPPED"
+            || job["spec"]["suspend"] == true
+            || meta["deletionTimestamp"].is_string(),
+        has_succeeded,
+        has_failed,
+        ..Workload::default()
+    }
+}
+
 fn of_pod_group(Object { spec, .. }: Object<PodGroup>) -> Workload {
     let unchecked = [
         "resourceClaims",
@@ -432,6 +462,7 @@ fn of_pod_group(Object { spec, .. }: Object<PodGroup>) -> Workload {
                 .unwrap_or(1),
         ),
         unsupported: unchecked.into_iter().find(is_required),
+        min_resources: Amounts::read(spec.min_resources.iter().flatten()),
         ..Workload::default()
     }
 }
@@ -453,14 +484,14 @@ fn read_as<'v, S: Default + Deserialize<'v>>(
         })
     };
     let has_succeeded = has_any(&["Complete", "Completed", "Succeeded", "SuccessCriteriaMet"]);
-    let is_over = has_succeeded
-        || has_any(&["Failed", "FailureTarget"])
-        || object.metadata.deletion_timestamp.is_some();
+    let has_failed = has_any(&["Failed", "FailureTarget"]);
+    let is_over = has_succeeded || has_failed || object.metadata.deletion_timestamp.is_some();
     let uid = object.metadata.uid.clone();
     let mut workload = read(object);
     workload.identity += &uid;
     workload.is_over |= is_over;
     workload.has_succeeded = has_succeeded;
+    workload.has_failed = has_failed;
     workload
 }
 
@@ -468,6 +499,7 @@ impl Workload {
     pub(crate) fn read(kind: Kind, object: &Value, settings: &Settings) -> Self {
         match kind {
             Kind::Spark => spark::read(object, settings),
+            Kind::RayJob => of_ray_job(object),
             Kind::Job => read_as(object, of_job),
             Kind::JobSet => read_as(object, |set| of_job_set(set, settings)),
             Kind::LeaderWorkerSet => read_as(object, |set| of_leader_worker_set(set, settings)),

@@ -13,7 +13,7 @@ use super::claim::own_name;
 use super::hints::{ACCOUNTING, Hints, Together};
 use super::node::WITHIN;
 use super::rules::Rules;
-use super::workload::{GangId, Member};
+use super::workload::{GangId, Member, result_source};
 use super::{Kind, Name, api, time_ms};
 use crate::Settings;
 
@@ -55,6 +55,10 @@ pub(crate) struct Pod {
     /// Reason and message of `PodScheduled`.
     pub(crate) told: (String, String),
     pub(crate) is_disrupted: bool,
+    /// A DaemonSet's, a static pod or one of `kube-system`, which no job can outwait.
+    pub(crate) is_system: bool,
+    /// For a member of a gang: see [`result_source`]. It outlasts the pod's deletion.
+    pub(crate) result_source: String,
 }
 
 #[derive(Clone)]
@@ -420,6 +424,8 @@ impl Pod {
                 .map(|told| (told.reason.clone(), told.message.clone()))
                 .unwrap_or_default(),
             is_disrupted: api::is_true(&status.conditions, "DisruptionTarget"),
+            is_system: metadata.namespace == "kube-system"
+                || matches!(metadata.controller().kind.as_str(), "DaemonSet" | "Node"),
             ..Self::default()
         };
         if is_ours {
@@ -435,6 +441,7 @@ impl Pod {
                     .iter()
                     .any(|term| term.means(pod.load.looks()));
             pod.member = Some(member);
+            pod.result_source = result_source(metadata);
         }
         pod
     }

@@ -4,7 +4,7 @@ use berth_types::job::MAX_GROUPS;
 
 use super::api::{Metadata, Owner, Pod};
 use super::hints::Accounting;
-use super::{Kind, spark};
+use super::{Kind, rendezvous, spark};
 
 pub(super) const SET: &str = "jobset.sigs.k8s.io";
 pub(super) const EXCLUSIVE: &str = "alpha.jobset.sigs.k8s.io/exclusive-topology";
@@ -143,6 +143,8 @@ pub(crate) struct Member {
     pub(crate) replica: Option<String>,
     /// Of a Spark driver.
     pub(crate) config_map: Option<String>,
+    /// It is a Spark driver, whatever its gang is.
+    pub(crate) is_driver: bool,
 }
 
 /// A label or an annotation.
@@ -221,24 +223,24 @@ fn driver_of(pod: &Pod, owner: &Owner) -> Option<(String, String, String)> {
 
 /// True if a pod has a name by which others find it, or is told where to meet them.
 fn has_peers(pod: &Pod) -> bool {
-    const SIGNS: [&str; 7] = [
-        "master_addr",
-        "world_size",
-        "nnodes",
-        "rdzv",
-        "node_rank",
-        "machine_rank",
-        "coordinator_address",
-    ];
-    let mut words = pod.spec.containers.iter().flat_map(|container| {
-        let variables = container.env.iter().map(|variable| &variable.name);
-        variables.chain(&container.command).chain(&container.args)
-    });
-    pod.spec.subdomain.is_some()
-        || words.any(|word| {
-            let word = word.to_lowercase().replace('-', "_");
-            SIGNS.iter().any(|sign| word.contains(sign))
-        })
+    pod.spec.subdomain.is_some() || pod.spec.containers.iter().any(rendezvous::spans_pods)
+}
+
+/// Identifies a RayJob by its cluster, which is all that the pods know.
+pub(crate) fn ray_identity(namespace: &str, cluster: &str) -> String {
+    format!("{namespace}/{cluster}")
+}
+
+/// The identity of the object whose result is that of a pod's workload. A Spark driver or a bare pod stands for itself.
+pub(super) fn result_source(meta: &Metadata) -> String {
+    let owner = meta.controller();
+    match owner.kind.as_str() {
+        "RayCluster" => ray_identity(&meta.namespace, &owner.name),
+        kind if kind.is_empty() || meta.said("spark-role") == Some(spark::DRIVER) => {
+            meta.uid.clone()
+        }
+        _ => owner.uid.clone(),
+    }
 }
 
 impl Member {
@@ -309,15 +311,13 @@ impl Member {
             job_set: said(pod, &format!("{SET}/jobset-name")),
             replica: said(pod, "ray.io/worker-group-replica-name"),
             config_map: spark::config_map(pod).filter(|_| kind == Kind::Spark),
+            is_driver: pod.metadata.said("spark-role") == Some(spark::DRIVER),
         })
     }
 
     /// True for the pod of an elastic workload whose loss ends all of it.
     pub(crate) fn is_head(&self) -> bool {
-        matches!(
-            (self.gang.kind, self.role.as_str()),
-            (Kind::Spark, spark::DRIVER) | (Kind::RayCluster, RAY_HEAD)
-        )
+        self.is_driver || self.gang.kind == Kind::RayCluster && self.role == RAY_HEAD
     }
 
     /// A pod by itself, under the name that it has in common with its like: the policy learns by names.
@@ -345,6 +345,7 @@ impl Member {
             job_set: None,
             replica: None,
             config_map: None,
+            is_driver: false,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Gangs of pods, which end when a bridge says so.
 
 use berth_state::{Command, outcome_class};
-use berth_types::pods::{Kubelet, PodNews, PodRef, PodReport, PodStep, Pods};
+use berth_types::pods::{Kubelet, PodNews, PodRef, PodReport, PodStep, PodStop, Pods, StopKind};
 use berth_types::{Epoch, JobId, JobSpec, Outcome, Rank, TaskKey};
 
 use super::{MINUTE, Site};
@@ -75,6 +75,30 @@ impl Site {
         })));
     }
 
+    fn submit_preemptor(&mut self, is_native: bool) -> JobId {
+        let job = match is_native {
+            true => self.submit(1, |spec| (spec.queue, spec.priority) = ("vision".into(), 5)),
+            false => self.submit_pods(&["urgent"], 5),
+        };
+        self.round();
+        assert!(self.lab.state.reservations.contains_key(&job));
+        job
+    }
+
+    fn resumes(&mut self, job: JobId) -> bool {
+        let stops = vec![PodStop {
+            job,
+            epoch: Epoch(1),
+            kind: StopKind::Resume,
+            reason: String::new(),
+        }];
+        self.lab.commit(Command::RecordPods(Box::new(PodReport {
+            stops,
+            ..PodReport::default()
+        })));
+        self.is_undisturbed(job)
+    }
+
     fn is_placed_soon(&mut self, job: JobId) -> bool {
         self.lab.now_ms += MINUTE;
         self.round();
@@ -108,6 +132,34 @@ fn a_preemptor_leaves_a_free_node_to_a_higher_priority() {
     assert!(site.is_placed_soon(higher) && !site.is_placed_soon(high));
     site.report(higher, 0, PodStep::Exited(0));
     assert!(site.is_placed_soon(high));
+}
+
+#[test]
+fn a_preemptor_leaves_a_backfill_reservation_alone() {
+    for is_native in [false, true] {
+        let mut site = Site::with_kubelets(&[1, 1, 1]);
+        let [first, second] = ["a", "b"].map(|name| site.submit_pods(&[name], 9));
+        site.submit_pods(&["victim"], 0);
+        let gang = site.submit_pods(&["c", "d"], 0);
+        let urgent = site.submit_preemptor(is_native);
+        site.report(first, 0, PodStep::Exited(0));
+        assert!(!site.is_placed_soon(urgent));
+        site.report(second, 0, PodStep::Exited(0));
+        assert!(site.is_placed_soon(gang) && !site.is_placed_soon(urgent));
+    }
+}
+
+#[test]
+fn a_victim_resumes_once_its_preemptor_has_started_elsewhere() {
+    for is_native in [false, true] {
+        let mut site = Site::with_kubelets(&[1, 1]);
+        let top = site.submit_pods(&["a"], 9);
+        let victim = site.submit_pods(&["victim"], 0);
+        let urgent = site.submit_preemptor(is_native);
+        assert!(!site.resumes(victim));
+        site.report(top, 0, PodStep::Exited(0));
+        assert!(site.is_placed_soon(urgent) && site.resumes(victim));
+    }
 }
 
 #[test]

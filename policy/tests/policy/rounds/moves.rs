@@ -129,6 +129,7 @@ fn a_move_to_slots_that_are_taken_restarts_nothing() {
                 gpu,
                 milligpu: 1_000,
             }],
+            slice_milligpu: 0,
         }];
         let bundle = ProposedBundle {
             actions: vec![Action::Move { job, slots }],

@@ -90,6 +90,7 @@ fn group() -> GroupSpec {
             gpu_mem_bytes: 1 << 40,
             ports: 2,
             cpus_by_gpus: false,
+            slice_milligpu: 250,
             per_node: 0,
             counted: [("fpga".to_owned(), 2)].into_iter().collect(),
         },
@@ -256,6 +257,7 @@ fn attempt(phase: AttemptPhase) -> Attempt {
                 gpu: 7,
                 milligpu: 1000,
             }],
+            slice_milligpu: 250,
         },
         phase,
     };

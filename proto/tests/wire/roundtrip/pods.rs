@@ -21,6 +21,7 @@ pub(super) fn pods() -> Pods {
         completes_gang: false,
         workload: "w".into(),
         is_protected: true,
+        ..Pods::default()
     }
 }
 
@@ -31,6 +32,11 @@ fn kubelet() -> Option<Kubelet> {
         mem_bytes: 2,
         picks_gpus: true,
         taken_gpus: vec![3],
+        foreign: ForeignUse {
+            gpus: vec![3],
+            millicpu: 5,
+            mem_bytes: 6,
+        },
         selectors: vec![4],
         is_cordoned: true,
         rejection: "r".into(),
@@ -40,7 +46,13 @@ fn kubelet() -> Option<Kubelet> {
 
 #[test]
 fn what_a_bridge_tells() {
-    let stops = [StopKind::Withdraw, StopKind::Retry, StopKind::Evict];
+    use OwnerResult::*;
+    let stops = [
+        StopKind::Withdraw,
+        StopKind::Retry,
+        StopKind::Evict,
+        StopKind::Resume,
+    ];
     let steps = [
         PodStep::Runs,
         PodStep::Exited(0),
@@ -56,6 +68,10 @@ fn what_a_bridge_tells() {
             pod: pods().members.remove(0),
         }],
         protected: [(JobId(3), true)].into(),
+        owner_results: (1..)
+            .map(JobId)
+            .zip([Pending, Succeeded, Failed, Aborted, Unknown])
+            .collect(),
         kubelets: vec![("n1".into(), kubelet()), ("n2".into(), None)],
         stops: stops
             .map(|kind| PodStop {
@@ -99,6 +115,7 @@ fn what_it_is_told() {
         gpus: vec![3],
         runs: true,
         has_ended: false,
+        slice_milligpu: 4,
     };
     let gpu = PodGpu {
         uuid: "g".into(),
@@ -109,6 +126,7 @@ fn what_it_is_told() {
         version: 1,
         is_whole: true,
         knows_workloads: true,
+        cluster_version: 18,
         jobs: vec![PodJob {
             id: JobId(2),
             epoch: Epoch(3),
@@ -118,6 +136,8 @@ fn what_it_is_told() {
             stop: Some(String::new()),
             is_disrupted: true,
             is_evicted: false,
+            owner_result: Some(OwnerResult::Failed),
+            may_resume: true,
             workload: "w".into(),
             is_protected: true,
         }],

@@ -234,6 +234,20 @@ fn needed(left: &mut Capacity, nodes: &[NodeId], before: &[Release<'_>]) -> Vec<
     needed
 }
 
+/// True if a backfill reservation waits for a gang of pods that cannot end without this job. Holding the job back would deadlock both.
+fn waits_for_gang_of(promise: &Promise, job: &Job, view: &View) -> bool {
+    let mut awaited = promise
+        .told
+        .waits_for
+        .iter()
+        .filter_map(|id| view.state.job(*id));
+    job.spec
+        .pods
+        .as_ref()
+        .is_some_and(|pods| pods.completes_gang)
+        && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
+}
+
 /// Which promises a job may borrow from if it starts now: those that fall due after it has ended.
 ///
 /// Nothing ends a job at its `expected`, so that counts only against jobs of the same user that have no higher priority.
@@ -257,7 +271,7 @@ pub(crate) fn leeway(promises: &[Promise], job: &Job, view: &View) -> Leeway {
             );
             duration.is_some_and(|duration| now_ms.saturating_add(duration) <= start_ms)
         });
-        if ends_before || promise.told.job == job.id {
+        if ends_before || promise.told.job == job.id || waits_for_gang_of(promise, job, view) {
             leeway = leeway.with(index);
         }
     }

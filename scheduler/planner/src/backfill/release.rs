@@ -145,7 +145,8 @@ fn planned<'r>(
         .filter_map(move |(bundle, start)| {
             let spec = &state.jobs.get(&start.job)?.spec;
             // A ready reservation is among the releases already.
-            if state.reservations.contains_key(&start.job) {
+            let reservation = state.reservations.get(&start.job);
+            if reservation.is_some_and(|reserved| reserved.placements == start.placements) {
                 return None;
             }
             // The tasks that a job keeps come first, and are released with its attempt.

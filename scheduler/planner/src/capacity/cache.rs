@@ -67,9 +67,10 @@ fn follow(capacity: &mut Capacity, change: &DiffItem<'_, '_, NodeId, Arc<Node>>)
     new.is_schedulable()
         && old.spec == new.spec
         && old.named == new.named
+        && old.host_capacity() == new.host_capacity()
         && old
             .gpus
             .iter()
             .zip(&new.gpus)
-            .all(|(old, new)| old.blocked == new.blocked)
+            .all(|(old, new)| (old.blocked, old.foreign) == (new.blocked, new.foreign))
 }

@@ -30,7 +30,7 @@ pub(crate) struct Amounts {
 pub(crate) enum Look {
     /// As they are.
     Now,
-    /// As if nothing ran there.
+    /// As if nothing ran there, not even other schedulers' pods.
     Emptied,
     /// As if nothing ran there and every GPU were in service.
     Mended,
@@ -143,7 +143,11 @@ fn free_gpus(node: &Node, look: Look) -> impl Iterator<Item = i32> {
             .filter(|_| look == Look::Now)
             .map_or(0, |u| signed(u.milligpu).saturating_add(signed(u.reserved)));
         // As if something held it for ever; what does hold it is given back on top.
-        let is_out = look != Look::Mended && known.is_some_and(|u| u.blocked);
+        let is_out = known.is_some_and(|gpu| match look {
+            Look::Now => gpu.blocked,
+            Look::Emptied => gpu.is_out_of_service(),
+            Look::Mended => false,
+        });
         WHOLE
             .saturating_sub(used)
             .saturating_sub(if is_out { WHOLE } else { 0 })
@@ -151,13 +155,13 @@ fn free_gpus(node: &Node, look: Look) -> impl Iterator<Item = i32> {
 }
 
 fn free_host(node: &Node, look: Look) -> (i64, i64) {
-    let (cpu, mem) = match look {
-        Look::Now => (node.used_millicpu, node.used_mem_bytes),
-        Look::Emptied | Look::Mended => (0, 0),
-    };
+    if look != Look::Now {
+        let (millicpu, mem_bytes) = node.host_capacity();
+        return (millicpu.into(), bytes(mem_bytes));
+    }
     (
-        i64::from(node.spec.millicpu) - i64::from(cpu),
-        bytes(node.spec.mem_bytes) - bytes(mem),
+        i64::from(node.spec.millicpu) - i64::from(node.used_millicpu),
+        bytes(node.spec.mem_bytes) - bytes(node.used_mem_bytes),
     )
 }
 

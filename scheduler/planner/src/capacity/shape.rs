@@ -121,10 +121,10 @@ impl Shape<'_> {
             .collect()
     }
 
-    /// Thousandths of GPUs that the fewest workers take.
+    /// Thousandths of GPUs that the fewest workers are charged for.
     pub(crate) fn least_milligpu(&self) -> u64 {
         let each = |group: &GroupSpec| {
-            u64::from(self.size.unwrap_or(group.min_workers)) * u64::from(group.resources.milligpu)
+            u64::from(self.size.unwrap_or(group.min_workers)) * group.resources.charged_milligpu()
         };
         self.groups.iter().map(each).sum()
     }

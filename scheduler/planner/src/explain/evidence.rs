@@ -25,7 +25,11 @@ struct Tally {
     most_free: u32,
     workers: u32,
     short_of_host: u32,
-    out: u32,
+    unhealthy: usize,
+    /// GPUs that other schedulers' pods use.
+    foreign: usize,
+    /// Healthy GPUs that Kubernetes does not offer.
+    withheld: usize,
 }
 
 /// A line per class of equal nodes and state, such as `12 nodes with 8 a100 GPUs: 3 GPUs free of 96, needs 4 on one node`.
@@ -46,7 +50,7 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
         }
     }));
     for (index, seat) in (0u32..).zip(&capacity.seats) {
-        let state = match seat.node.state() {
+        let status = match seat.node.state() {
             NodeState::Ready if seat.node.resting => 3,
             NodeState::Ready => 0,
             NodeState::Draining => 1,
@@ -54,16 +58,11 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
         };
         let class = &capacity.classes[seat.class as usize];
         let room = NodeRoom::of(&capacity, groups, index, Leeway::ALL);
-        tallies
-            .entry((shown[seat.class as usize], state))
-            .or_default()
-            .add(
-                class,
-                group,
-                &room,
-                capacity.now.whole[index as usize],
-                &seat.node,
-            );
+        let tally = tallies
+            .entry((shown[seat.class as usize], status))
+            .or_default();
+        tally.add_blocked(state, &seat.node);
+        tally.add(class, group, &room, capacity.now.whole[index as usize]);
     }
     let mut lines: Vec<String> = (tallies.iter())
         .map(|(&(class, state), tally)| {
@@ -79,12 +78,23 @@ pub(crate) fn lines(state: &State, groups: &[GroupSpec]) -> Vec<String> {
 }
 
 impl Tally {
-    fn add(&mut self, class: &Class, group: &GroupSpec, room: &NodeRoom, whole: u16, node: &Node) {
+    fn add_blocked(&mut self, state: &State, node: &Node) {
+        let health = state.health.get(&node.id);
+        for (index, gpu) in (0..).zip(&node.gpus).filter(|(_, gpu)| gpu.blocked) {
+            if gpu.foreign {
+                self.foreign += 1;
+            } else if health.is_some_and(|health| health.is_blocked(index)) {
+                self.unhealthy += 1;
+            } else {
+                self.withheld += 1;
+            }
+        }
+    }
+
+    fn add(&mut self, class: &Class, group: &GroupSpec, room: &NodeRoom, whole: u16) {
         let suits = GpuMatch::of(group, &class.spec);
         let r = &group.resources;
         self.nodes += 1;
-        let out = node.gpus.iter().filter(|gpu| gpu.blocked).count();
-        self.out += u32::try_from(out).unwrap_or(0);
         self.gpus += u32::try_from(class.spec.gpus.len()).unwrap_or(0);
         self.free += u32::from(whole);
         self.most_free = self.most_free.max(u32::from(whole));
@@ -135,8 +145,14 @@ fn line(class: &Class, state: u8, group: &GroupSpec, tally: &Tally) -> String {
     } else {
         head
     };
-    if tally.out > 0 {
-        text = format!("{text}, {} unhealthy", tally.out);
+    for (count, what) in [
+        (tally.foreign, "in use by another scheduler"),
+        (tally.withheld, "not offered by Kubernetes"),
+        (tally.unhealthy, "unhealthy"),
+    ] {
+        if count > 0 {
+            text = format!("{text}, {count} {what}");
+        }
     }
     let devices = group.resources.devices();
     if devices > 1 {
@@ -185,7 +201,8 @@ pub(crate) fn suits_some(node: &Node, groups: &[GroupSpec]) -> bool {
 }
 
 fn holds_one(node: &Node, group: &GroupSpec) -> bool {
-    group.workers_on(&*node.spec, node.spec.millicpu, node.spec.mem_bytes) > 0
+    let (millicpu, mem_bytes) = node.host_capacity();
+    group.workers_on(&*node.spec, millicpu, mem_bytes) > 0
 }
 
 /// What no set of known nodes offers, and what would change that.
@@ -292,7 +309,7 @@ fn unmet_host(group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
     let r = &group.resources;
     let cpus = nodes
         .iter()
-        .map(|node| node.spec.millicpu)
+        .map(|node| node.host_capacity().0)
         .max()
         .unwrap_or(0);
     if cpus < r.millicpu {
@@ -302,7 +319,7 @@ fn unmet_host(group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
     }
     let mem = nodes
         .iter()
-        .map(|node| node.spec.mem_bytes)
+        .map(|node| node.host_capacity().1)
         .max()
         .unwrap_or(0);
     if mem < r.mem_bytes {

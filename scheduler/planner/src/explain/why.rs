@@ -19,7 +19,7 @@ use crate::queues::Queues;
 use crate::queues::tournament::Tournament;
 use crate::teams::Teams;
 use crate::teams::models::UsableModels;
-use berth_state::{HoldCause, Job, Node, State, query};
+use berth_state::{GpuUse, HoldCause, Job, Node, State, query};
 
 /// Most characters of the reason of one drain.
 const MAX_REASON: usize = 160;
@@ -64,6 +64,13 @@ fn placed(state: &State, job: &Job, job_state: JobState, attempt: &Attempt) -> W
     let mut seen = BTreeSet::new();
     nodes.retain(|node| seen.insert(*node));
     let does = match job_state {
+        _ if job.awaits_owner() => {
+            return WhyParts {
+                reason: "OwnerResult".to_owned(),
+                text: "its pods have ended; it waits for their owner's result".to_owned(),
+                ..WhyParts::default()
+            };
+        }
         JobState::Starting => "starts on",
         JobState::Stopping => "is being stopped on",
         _ if has_pods && job.tally.assigned == job.tally.live() => "waits for new pods on",
@@ -351,7 +358,8 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         }
         let away: Vec<String> = nodes()
             .filter(|node| {
-                let is_out = !node.is_schedulable() || node.gpus.iter().any(|gpu| gpu.blocked);
+                let is_out =
+                    !node.is_schedulable() || node.gpus.iter().any(GpuUse::is_out_of_service);
                 is_out && evidence::suits_some(node, &self.job.spec.groups)
             })
             .map(|node| self.why_away(node))
@@ -380,8 +388,9 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             }
             NodeState::Ready => {}
         }
+        let withheld = || format!("{name} (Kubernetes does not offer all its GPUs)");
         let Some(health) = self.state.health.get(&node.id) else {
-            return name.clone();
+            return withheld();
         };
         if health.is_resting() {
             return format!("{name} ({})", health.machine.why_now(self.now_ms));
@@ -392,7 +401,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
                 0 => format!("{name} (GPU {gpu} {})", record.why()),
                 more => format!("{name} (GPU {gpu} {}, and {more} more)", record.why()),
             },
-            None => name.clone(),
+            None => withheld(),
         }
     }
 
@@ -429,10 +438,22 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         let releases = release::releases(self.state, &index, &[], Trust::Expected);
         let soonest = promise::promise(&mut capacity, releases, shape, self.job.id, &mut 0);
         let unblock = soonest.map_or_else(
-            || "the end of other jobs".to_owned(),
+            || self.unforeseen_end().to_owned(),
             |(told, _)| self.unblock(&capacity, shape, &told),
         );
         (WaitCode::Resources, text, unblock)
+    }
+
+    /// What a job waits for if the end of Berth's running jobs is not enough.
+    fn unforeseen_end(&self) -> &'static str {
+        let is_shared = self.state.nodes.values().any(|node| {
+            (node.foreign_gpus() > 0 || node.has_foreign_load())
+                && evidence::suits_some(node, &self.job.spec.groups)
+        });
+        match is_shared {
+            true => "the end of another scheduler's pods",
+            false => "the end of other jobs",
+        }
     }
 
     /// Fits, and yet waits.

@@ -325,6 +325,7 @@ impl OfferSearch<'_> {
                         group: 0,
                         node,
                         gpus: gpus_of_task,
+                        slice_milligpu: 0,
                     });
                 }
                 None if !seat.closed => nodes.push(node),

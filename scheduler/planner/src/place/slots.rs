@@ -44,8 +44,15 @@ pub(crate) fn check(
     } else {
         Spread::Wide
     };
+    // Policies place only GPUs.
+    let with_slices = |task: &TaskPlacement| TaskPlacement {
+        slice_milligpu: shape.groups[usize::from(task.group)]
+            .resources
+            .slice_milligpu,
+        ..task.clone()
+    };
     Some(Placed {
-        tasks: slots.to_vec(),
+        tasks: slots.iter().map(with_slices).collect(),
         sizes,
         spread,
     })

@@ -220,7 +220,10 @@ impl<'a> Round<'a> {
     /// The promises that any job of this one's line may borrow from.
     fn widest_leeway(&self, job: &Job) -> Leeway {
         let state = &self.view.state;
-        let mut widest = Leeway::none_of(self.promises.len());
+        let mut widest = match job.spec.pods {
+            Some(_) => self.leeway(job),
+            None => Leeway::none_of(self.promises.len()),
+        };
         for (index, promise) in self.promises.iter().enumerate() {
             let Some(start_ms) = promise.told.start_ms else {
                 continue;

@@ -301,6 +301,7 @@ fn made_up_slots(workers: u32, dice: u8) -> Vec<TaskPlacement> {
                 gpu: u16::from(dice % 3) + u16::try_from(rank).unwrap_or(0),
                 milligpu: MILLI,
             }],
+            slice_milligpu: 0,
         })
         .collect()
 }

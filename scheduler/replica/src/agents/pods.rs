@@ -1,5 +1,5 @@
 //! Agents know nothing of pods. So the leader counts a GPU's readings for the pod that holds it, and does not take that pod for a
-//! stranger.
+//! stranger. Nor is another scheduler's pod one.
 
 use std::collections::BTreeMap;
 
@@ -87,6 +87,13 @@ impl Leader<'_> {
                     }
                 }
             }
+        }
+        for gpu in record
+            .kubelet
+            .iter()
+            .flat_map(|kubelet| &kubelet.foreign.gpus)
+        {
+            tenants.entry(*gpu).or_default().seen_ms = now_ms;
         }
         tenants.retain(|_, tenant| now_ms < tenant.seen_ms + LINGERS_MS);
         reports.retain(|_, report| report.usage != Usage::default());

@@ -204,6 +204,7 @@ impl Busy {
                 gpu: 0,
                 milligpu: 1_000,
             }],
+            slice_milligpu: 0,
         };
         let start = Start {
             job: JobId(job),

@@ -50,6 +50,7 @@ impl Transition<'_> {
         }
         for start in &bundle.starts {
             if bundle.evictions.is_empty() {
+                self.release_victims(start.job);
                 self.drop_reservation(start.job);
                 let trimmed = without_surplus(self.state, start);
                 self.start(trimmed.as_ref().unwrap_or(start));

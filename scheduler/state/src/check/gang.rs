@@ -1,4 +1,5 @@
-//! An attempt has all its ranks, in order and in the sizes that its groups allow, and at least one that is not gone.
+//! An attempt has all its ranks, in order and in the sizes that its groups allow, and at least one that is not gone,
+//! unless it waits for the result of its pods' owner.
 
 use std::collections::BTreeMap;
 
@@ -38,13 +39,13 @@ pub(super) fn check(state: &State, report: &mut Report) {
         }
         let ended = |phase| matches!(phase, TaskPhase::Ended { .. });
         let live = state.has_live_copy(*id) || attempt.tasks.iter().any(|t| !ended(t.phase));
-        report.expect(live, "ATTEMPT_OVER", || {
+        report.expect(live || job.awaits_owner(), "ATTEMPT_OVER", || {
             format!("every task of job {id} is gone but its attempt is not over")
         });
         let assigned = |phase| matches!(phase, TaskPhase::Assigned);
         let waits = attempt.tasks.iter().any(|t| assigned(t.phase));
         let phase_holds = match attempt.phase {
-            AttemptPhase::Starting => waits,
+            AttemptPhase::Starting => waits || job.awaits_owner(),
             AttemptPhase::Running => {
                 !waits || attempt.generation.is_some() || job.spec.pods.is_some()
             }

@@ -4,8 +4,9 @@
 //! which there are few, and stops at the first that suffices: asked once per submission.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use berth_types::{Fault, GroupSpec, JobSpec, MILLI, Within};
+use berth_types::{Fault, GroupSpec, JobSpec, MILLI, NodeSpec, Within};
 
 use super::short::{gpus_of, short_of, size, too_large};
 use crate::{NodeShape, State};
@@ -15,6 +16,31 @@ use crate::{NodeShape, State};
 /// Necessary, not sufficient: each group's workers must fit some nodes, and all groups together the cluster's totals and
 /// the queue's limit.
 pub fn can_ever_fit(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
+    fits_offers(state, spec).or_else(|faults| {
+        // A job for whole nodes is sized by what they offer now.
+        let mut layouts = spec.groups.iter().flat_map(|group| &group.layout);
+        match without_foreign_load(state) {
+            Some(state) if !layouts.any(|layout| layout.whole_nodes) => fits_offers(&state, spec),
+            _ => Err(faults),
+        }
+    })
+}
+
+/// The state with the CPUs and memory that other schedulers' pods use; `None` if they use none.
+fn without_foreign_load(state: &State) -> Option<State> {
+    let mut freed = None;
+    for node in state.nodes.values().filter(|node| node.has_foreign_load()) {
+        let freed = freed.get_or_insert_with(|| state.clone());
+        let mut spec = NodeSpec::clone(&node.spec);
+        (spec.millicpu, spec.mem_bytes) = node.host_capacity();
+        freed.remove_shape(&node.spec);
+        freed.add_shape(&spec);
+        freed.node_mut(node.id)?.spec = Arc::new(spec);
+    }
+    freed
+}
+
+fn fits_offers(state: &State, spec: &JobSpec) -> Result<(), Vec<Fault>> {
     if let Some(fault) = above_limit(state, spec) {
         return Err(vec![fault]);
     }

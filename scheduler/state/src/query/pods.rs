@@ -11,6 +11,7 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodWork {
     let mut work = PodWork {
         is_whole: before.is_none(),
         knows_workloads: state.keeps_requests(),
+        cluster_version: state.cluster_version,
         ..PodWork::default()
     };
     let empty = State::default();
@@ -48,13 +49,15 @@ fn job_of(state: &State, job: &Job) -> Option<PodJob> {
         pod: pod.clone(),
         millicpu: asked.millicpu,
         mem_bytes: asked.mem_bytes,
+        slice_milligpu: asked.slice_milligpu,
         ..PodTask::default()
     }));
     for (task, record) in tasks
         .iter_mut()
         .zip(job.attempt.iter().flat_map(|own| &own.tasks))
     {
-        task.node = state.nodes.get(&record.placement.node)?.name().to_owned();
+        let node = state.nodes.get(&record.placement.node);
+        task.node = node.map_or("(removed)", |node| node.name()).to_owned();
         task.gpus = record
             .placement
             .gpus
@@ -83,6 +86,8 @@ fn job_of(state: &State, job: &Job) -> Option<PodJob> {
         is_evicted,
         workload: pods.workload.clone(),
         is_protected: pods.is_protected,
+        owner_result: pods.owner_result,
+        may_resume: pods.may_resume,
     })
 }
 

@@ -37,6 +37,10 @@ pub(super) fn of(state: &State, job: &Job, planner: Option<(&str, &str)>) -> (St
     }
     if let Some(attempt) = &job.attempt {
         return match &attempt.phase {
+            _ if job.awaits_owner() => both(
+                "OwnerResult",
+                "its pods have ended; it waits for their owner's result".to_owned(),
+            ),
             AttemptPhase::Running if job.idle_told_ms.is_some() => {
                 let limit_ms = state
                     .terms_of(&job.spec)

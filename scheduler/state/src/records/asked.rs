@@ -159,6 +159,7 @@ impl Request<'_> {
                 r.millicpu,
                 r.mem_bytes,
                 r.gpu_mem_bytes,
+                r.slice_milligpu,
             )
         };
         numbers(a)

@@ -21,6 +21,7 @@ mod notes;
 pub(crate) mod order;
 mod outbox;
 pub(crate) mod persistent;
+mod pod_outcome;
 mod ports;
 mod queue;
 mod resizing;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_types::Counts;
 use berth_types::pods::Kubelet;
-use berth_types::{Drain, JobId, NodeId, NodeSpec, NodeState, Rank, TaskKey};
+use berth_types::{Drain, JobId, MILLI, NodeId, NodeSpec, NodeState, Rank, TaskKey};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
@@ -17,8 +17,27 @@ pub struct GpuUse {
     pub milligpu: u32,
     /// Kept by reservations, in thousandths.
     pub reserved: u32,
-    /// Out of service: nothing new may be placed on it. Derived from [`State::health`](super::State::health) and [`Node::kubelet`].
+    /// Nothing new may be placed on it. Derived from [`State::health`](super::State::health) and [`Node::kubelet`].
     pub blocked: bool,
+    /// Blocked only because a pod of another scheduler uses it.
+    #[serde(skip)]
+    pub foreign: bool,
+}
+
+impl GpuUse {
+    /// True if the GPU is unhealthy or withheld, so that the end of no job or pod frees it.
+    pub fn is_out_of_service(&self) -> bool {
+        self.blocked && !self.foreign
+    }
+
+    /// Thousandths that tasks or another scheduler's pod use.
+    pub fn in_use(&self) -> u32 {
+        if self.foreign {
+            MILLI
+        } else {
+            self.milligpu.min(MILLI)
+        }
+    }
 }
 
 /// A node.
@@ -189,7 +208,31 @@ impl Node {
         self.state() == NodeState::Ready && !self.resting
     }
 
-    /// True if this GPU is out of service.
+    /// How many of its GPUs the pods of other schedulers use.
+    pub fn foreign_gpus(&self) -> usize {
+        self.gpus.iter().filter(|gpu| gpu.foreign).count()
+    }
+
+    /// The thousandths of CPUs and the memory that it offers once the pods of other schedulers have ended.
+    pub fn host_capacity(&self) -> (u32, u64) {
+        let (spec, offer) = (&self.spec, self.offer());
+        let Some(kubelet) = &self.kubelet else {
+            return (spec.millicpu, spec.mem_bytes);
+        };
+        let millicpu = kubelet.millicpu.saturating_add(kubelet.foreign.millicpu);
+        let mem_bytes = kubelet.mem_bytes.saturating_add(kubelet.foreign.mem_bytes);
+        (
+            millicpu.min(offer.millicpu).max(spec.millicpu),
+            mem_bytes.min(offer.mem_bytes).max(spec.mem_bytes),
+        )
+    }
+
+    /// True if other schedulers' pods have CPUs or memory that it would otherwise offer.
+    pub fn has_foreign_load(&self) -> bool {
+        self.host_capacity() != (self.spec.millicpu, self.spec.mem_bytes)
+    }
+
+    /// True if nothing new may be placed on this GPU.
     pub fn is_blocked(&self, gpu: u16) -> bool {
         self.gpus.get(usize::from(gpu)).is_some_and(|g| g.blocked)
     }
@@ -204,7 +247,7 @@ impl Node {
         self.jobs.values().map(Vec::len).sum()
     }
 
-    /// GPUs in service, whatever the node itself is.
+    /// GPUs that are not blocked, whatever the node itself is.
     pub fn usable_gpus(&self) -> usize {
         self.gpus.iter().filter(|gpu| !gpu.blocked).count()
     }

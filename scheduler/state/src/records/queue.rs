@@ -110,8 +110,7 @@ pub(crate) fn decayed(mut had: u64, own: u64, mut at_ms: u64, now_ms: u64) -> u6
 
 /// Thousandths of GPUs that these places take.
 pub fn milligpu_of<'p>(placements: impl IntoIterator<Item = &'p TaskPlacement>) -> u64 {
-    let shares = placements.into_iter().flat_map(|place| &place.gpus);
-    shares.map(|share| u64::from(share.milligpu)).sum()
+    placements.into_iter().map(TaskPlacement::milligpu).sum()
 }
 
 /// Thousandths of GPUs that the tasks of a job's attempt hold.

@@ -203,6 +203,7 @@ impl State {
                     group: 0,
                     node: NodeId(0),
                     gpus: Vec::new(),
+                    slice_milligpu: 0,
                 },
                 phase: TaskPhase::Ended {
                     code: -1,

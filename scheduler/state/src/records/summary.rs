@@ -145,7 +145,7 @@ pub struct NodeSummary {
     pub resting: bool,
     /// Its drain evicts, and jobs are left.
     pub is_evicting: bool,
-    /// Held by tasks.
+    /// Held by tasks, or by other schedulers' pods.
     pub used_milligpu: u64,
     /// In service; 0 if it is lost.
     pub usable_milligpu: u64,
@@ -155,18 +155,18 @@ impl Summarise for Node {
     type Summary = NodeSummary;
 
     fn summary(&self) -> NodeSummary {
-        let usable = if self.lost { 0 } else { self.usable_gpus() };
+        let usable = if self.lost {
+            0
+        } else {
+            self.usable_gpus() + self.foreign_gpus()
+        };
         NodeSummary {
             spec: Arc::clone(&self.spec),
             state: self.state(),
             resting: self.resting,
             is_evicting: self.drain.as_ref().is_some_and(|drain| drain.evict)
                 && !self.jobs.is_empty(),
-            used_milligpu: self
-                .gpus
-                .iter()
-                .map(|gpu| u64::from(gpu.milligpu.min(MILLI)))
-                .sum(),
+            used_milligpu: self.gpus.iter().map(|gpu| u64::from(gpu.in_use())).sum(),
             usable_milligpu: usable as u64 * u64::from(MILLI),
         }
     }

@@ -162,6 +162,11 @@ impl State {
                 .as_ref()
                 .is_some_and(|own| own.taken_gpus.contains(&gpu));
             used.blocked = usize::from(gpu) < offered && (health.is_blocked(gpu) || is_taken);
+            let is_foreign = node
+                .kubelet
+                .as_ref()
+                .is_some_and(|kubelet| kubelet.foreign.gpus.contains(&gpu));
+            used.foreign = used.blocked && is_foreign && !health.is_blocked(gpu);
         }
         node.trim_gpus();
     }

@@ -123,7 +123,7 @@ impl Allocated {
     /// Returns their GPUs.
     fn add_workers(&mut self, group: &GroupSpec, workers: u64) -> u64 {
         let each = &group.resources;
-        let milligpu = workers * u64::from(each.milligpu);
+        let milligpu = workers * each.charged_milligpu();
         self.milligpu += milligpu;
         self.millicpu += workers * u64::from(each.millicpu);
         self.mem_bytes = (self.mem_bytes).saturating_add(workers.saturating_mul(each.mem_bytes));

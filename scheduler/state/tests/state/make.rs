@@ -71,6 +71,7 @@ pub(crate) fn start(epoch: u32, gpus: &[u16]) -> Command {
         group: 0,
         node: NodeId(1),
         gpus: gpus.iter().map(share).collect(),
+        slice_milligpu: 0,
     };
     let start = Start {
         job: JobId(1),

@@ -3,7 +3,7 @@
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State, codec, query};
 use berth_types::pods::*;
-use berth_types::rules::{RELEASE_0_3, REQUESTS_SINCE};
+use berth_types::rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId, Rank, TaskKey};
 
 use crate::make;
@@ -12,7 +12,7 @@ use crate::setups::{NOW, after};
 const JOB: JobId = JobId(1);
 const NODE: NodeId = NodeId(1);
 
-pub(crate) fn commands() -> [(&'static str, Command); 5] {
+pub(crate) fn commands() -> [(&'static str, Command); 9] {
     [
         ("SubmitJob.Pods", submit(1, |_| {})),
         (
@@ -22,6 +22,19 @@ pub(crate) fn commands() -> [(&'static str, Command); 5] {
         ("RecordPods.Stop", stop(StopKind::Evict, 1)),
         ("RecordPods.News", news(PodStep::Exited(3))),
         ("RecordPods.Takeover", takeover("u", "v")),
+        (
+            "SubmitJob.Slices",
+            submit(1, |spec| spec.groups[0].resources.slice_milligpu = 250),
+        ),
+        (
+            "RecordPods.Foreign",
+            kubelet(|kubelet| kubelet.foreign.gpus = vec![2]),
+        ),
+        ("RecordPods.Resume", stop(StopKind::Resume, 1)),
+        (
+            "RecordPods.OwnerResult",
+            report(|report| report.owner_results = [(JOB, OwnerResult::Unknown)].into()),
+        ),
     ]
 }
 
@@ -142,7 +155,11 @@ fn nothing_of_it_enters_a_log_that_older_masters_read() {
             RELEASE_0_3,
             RELEASE_0_3,
             RELEASE_0_3,
-            REQUESTS_SINCE
+            REQUESTS_SINCE,
+            RELEASE_0_5,
+            RELEASE_0_5,
+            RELEASE_0_5,
+            RELEASE_0_5
         ]
     );
 }

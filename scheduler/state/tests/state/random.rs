@@ -485,6 +485,7 @@ fn first_fit(state: &State, job: &Job, from: u16) -> Vec<TaskPlacement> {
                 group: index,
                 node: *id,
                 gpus,
+                slice_milligpu: 0,
             });
             break;
         }

@@ -150,6 +150,7 @@ fn speculate() -> [(&'static str, Command); 2] {
             gpu: 2,
             milligpu: 1_000,
         }],
+        slice_milligpu: 0,
     };
     [
         ("Speculate", command(SpeculationChange::Start(place))),
@@ -465,6 +466,7 @@ pub(crate) fn plan() -> Command {
         group: 1,
         node: NodeId(7),
         gpus: vec![share(0, 1000), share(3, 1000)],
+        slice_milligpu: 0,
     };
     Command::ApplyPlan {
         plan: 5,

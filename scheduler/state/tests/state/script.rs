@@ -225,6 +225,7 @@ impl Script {
                     gpu: gpu.parse().expect("a GPU"),
                     milligpu: 1000,
                 }],
+                slice_milligpu: 0,
             }),
         };
         let because = words.rest(4);
@@ -399,6 +400,7 @@ impl Script {
                         milligpu: words.number("share", share),
                     })
                     .collect(),
+                slice_milligpu: 0,
             }
         });
         Start {

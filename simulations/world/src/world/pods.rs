@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use berth_api::{Request, Response};
 use berth_pods::{Bridge, Kind, Outcome, Settings, Verb, Write};
+use berth_types::pods::OwnerResult;
 use berth_types::{AttemptEnd, AttemptPhase, ErrorKind};
 use serde_json::json;
 
@@ -275,10 +276,29 @@ impl World<'_> {
                     .on_outcome(write, if is_lost { Outcome::Lost } else { outcome });
             }
         }
+        self.check_owner_results()?;
         self.disturb_pods();
         self.stall_terminations();
         self.pods.kubernetes.control(now, LOOK_MS);
         self.run_kubelets()
+    }
+
+    /// No owner of the model fails or is aborted, whatever becomes of its pods.
+    fn check_owner_results(&self) -> Checked {
+        let mut jobs = self.newest.1.jobs.values().flat_map(|job| &job.spec.pods);
+        jobs.try_for_each(|pods| {
+            let mut gangs = self.pods.kubernetes.gangs.iter().enumerate();
+            let is_true = match pods.owner_result {
+                Some(OwnerResult::Succeeded) => gangs.any(|(number, gang)| {
+                    gang.is_done && pods.workload.contains(&format!("/gang-{number}/"))
+                }),
+                Some(OwnerResult::Failed | OwnerResult::Aborted) => false,
+                _ => true,
+            };
+            Violation::unless(is_true, "a workload's result is its owner's", || {
+                format!("{pods:?}")
+            })
+        })
     }
 
     fn check_binding(&self, write: &Write) -> Checked {

@@ -136,6 +136,7 @@ impl Transition<'_> {
                     group: 0,
                     node,
                     gpus,
+                    slice_milligpu: 0,
                 },
                 phase: TaskPhase::Running {
                     since_ms: orphan.started_ms,

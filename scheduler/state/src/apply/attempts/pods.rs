@@ -6,13 +6,15 @@ use std::sync::Arc;
 use berth_types::pods::{
     PodNews, PodRef, PodReport, PodStep, PodStop, PodTakeover, Pods, StopKind,
 };
+use berth_types::rules::RELEASE_0_5;
 use berth_types::{
     AttemptEnd, AttemptPhase, JobId, NodeId, Outcome, TaskExit, TaskInventory, TaskKey, TaskPhase,
+    TaskPlacement,
 };
 
-use crate::Job;
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
+use crate::{Job, State};
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_pods(&mut self, report: &PodReport) -> Result<(), Rejection> {
@@ -37,6 +39,15 @@ impl Transition<'_> {
             .for_each(|takeover| self.take_over_task(takeover));
         for (job, is_protected) in &report.protected {
             self.amend_pods(*job, |pods| pods.is_protected = *is_protected);
+        }
+        for (id, result) in &report.owner_results {
+            if self
+                .job_of_pods(*id)
+                .is_some_and(|job| result.replaces(job.owner_result()))
+            {
+                self.amend_pods(*id, |pods| pods.owner_result = Some(*result));
+                self.review(*id);
+            }
         }
         // Workers may be deleted because their launcher has ended.
         let (left, others): (Vec<_>, Vec<_>) = report
@@ -126,7 +137,42 @@ impl Transition<'_> {
                 self.job_event("job.evicted", id, &format!("is evicted: {reason}"));
                 self.stop(id, AttemptEnd::Evicted { reason });
             }
+            (StopKind::Resume, _) => self.resume_pods(id),
             _ => {}
+        }
+    }
+
+    /// A job starts without waiting for its victims. Only a bridge knows which of their evictions have not begun.
+    pub(in crate::apply) fn release_victims(&mut self, preemptor: JobId) {
+        let reservation = self.state.reservations.get(&preemptor).cloned();
+        let reservation = reservation.filter(|_| self.state.cluster_version >= RELEASE_0_5);
+        for (victim, _) in reservation
+            .iter()
+            .flat_map(|reservation| &reservation.waits_for)
+        {
+            self.amend_pods(*victim, |pods| pods.may_resume = true);
+        }
+    }
+
+    /// Cancels an eviction, unless there is another reason for it by now.
+    fn resume_pods(&mut self, id: JobId) {
+        let resumes = self
+            .job_of_pods(id)
+            .is_some_and(|job| can_resume(self.state, job));
+        self.amend_pods(id, |pods| pods.may_resume = false);
+        if resumes
+            && let Some(job) = self.state.job_mut(id)
+            && let Some(attempt) = &mut job.attempt
+        {
+            attempt.phase = match job.tally.assigned {
+                0 => AttemptPhase::Running,
+                _ => AttemptPhase::Starting,
+            };
+            self.touched
+                .extend(attempt.tasks.iter().map(|task| task.placement.node));
+            self.state.teams.touch(id);
+            let text = "goes on: its preemptor has started elsewhere";
+            self.job_event("job.released", id, text);
         }
     }
 
@@ -138,6 +184,10 @@ impl Transition<'_> {
         else {
             return;
         };
+        let has_owner_result = self
+            .job_of_pods(key.job)
+            .and_then(Job::owner_result)
+            .is_some();
         match news.step {
             PodStep::Runs => {
                 self.record_task(node, key, &TaskInventory::Running { since_ms: at_ms });
@@ -154,6 +204,9 @@ impl Transition<'_> {
                 self.forgive_deletions(key.job);
             }
             PodStep::Dismissed => self.end_task(key.job, key.rank, -1, at_ms),
+            PodStep::Left | PodStep::Aborted if has_owner_result => {
+                self.end_task(key.job, key.rank, -1, at_ms)
+            }
             // That says nothing against the program or the node.
             PodStep::Left | PodStep::Aborted => {
                 self.end_task(key.job, key.rank, -1, at_ms);
@@ -178,6 +231,33 @@ impl Transition<'_> {
             job.failure = None;
         }
     }
+}
+
+/// True if no job waits for an evicted job's resources, and its nodes and GPUs are still in service.
+fn can_resume(state: &State, job: &Job) -> bool {
+    let Some((attempt, pods)) = job.attempt.as_ref().zip(job.spec.pods.as_ref()) else {
+        return false;
+    };
+    let is_in_service = |placement: &TaskPlacement| {
+        state.nodes.get(&placement.node).is_some_and(|node| {
+            node.is_schedulable()
+                && !placement
+                    .gpus
+                    .iter()
+                    .any(|share| node.is_blocked(share.gpu))
+        })
+    };
+    let mut reservations = state.reservations.values();
+    pods.may_resume
+        && matches!(
+            attempt.phase,
+            AttemptPhase::Stopping(AttemptEnd::Evicted { .. })
+        )
+        && attempt.tasks.iter().all(|task| match task.phase {
+            TaskPhase::Ended { code, .. } => code == 0,
+            _ => is_in_service(&task.placement),
+        })
+        && !reservations.any(|other| other.waits_for.contains(&(job.id, job.epoch)))
 }
 
 /// True while a pod that the job was submitted with has yet to start. Only a lagging bridge asks for a retry after that.

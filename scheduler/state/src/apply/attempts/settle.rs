@@ -86,6 +86,13 @@ fn short_runs(job: &mut Job) -> u32 {
     job.short_runs
 }
 
+/// How an attempt ends that nobody has stopped, unless it has simply completed.
+fn end_by_tasks(state: &State, job: &Job) -> Option<AttemptEnd> {
+    job.end_by_owner()
+        .or_else(|| end_of_group(state, job))
+        .or(job.failure())
+}
+
 /// The ports that an attempt had on its nodes.
 fn free_ports(state: &mut State, spec: &JobSpec, attempt: &Attempt) {
     let first = attempt.tasks.first().map(|t| t.placement.node);
@@ -131,7 +138,7 @@ impl Transition<'_> {
         let now = self.now();
         let state = &mut *self.state;
         let known = state.job(id);
-        let end = known.and_then(|job| end_of_group(state, job).or(job.failure()));
+        let end = known.and_then(|job| end_by_tasks(state, job));
         let Some(job) = state.job_mut(id) else {
             return;
         };
@@ -371,6 +378,7 @@ impl Transition<'_> {
         let is_workload =
             |job: &Arc<Job>| job.spec.pods.iter().any(|pods| !pods.workload.is_empty());
         match end {
+            _ if let Some(why) = pods.and_then(|job| job.owner_reason(end)) => why.to_owned(),
             AttemptEnd::Cancelled if pods.is_some() => "pods were deleted".to_owned(),
             AttemptEnd::Completed if pods.is_some_and(is_workload) => {
                 "its pods exited 0 or were no longer needed".to_owned()
@@ -547,12 +555,7 @@ fn attained_gpu_ms(attempt: &Attempt) -> u64 {
             return sum;
         };
         let held_ms = at_ms.saturating_sub(attempt.started_ms);
-        let milligpu: u64 = task
-            .placement
-            .gpus
-            .iter()
-            .map(|s| u64::from(s.milligpu))
-            .sum();
+        let milligpu = task.placement.milligpu();
         sum.saturating_add(held_ms.saturating_mul(milligpu) / 1000)
     })
 }

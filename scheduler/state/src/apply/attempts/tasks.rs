@@ -312,7 +312,9 @@ impl Transition<'_> {
             return;
         };
         if known.tally.live() == 0 {
-            if !self.state.has_live_copy(job) {
+            let awaits_owner =
+                known.awaits_owner() && known.deadline_ms().is_none_or(|ms| self.now() < ms);
+            if !self.state.has_live_copy(job) && !awaits_owner {
                 self.settle(job);
             }
         } else if attempt.phase == AttemptPhase::Starting && known.tally.assigned == 0 {

@@ -376,7 +376,10 @@ fn shares_match(resources: &Resources, placement: &TaskPlacement) -> bool {
     let each = resources.milligpu.min(MILLI);
     let sized = shares.iter().all(|share| share.milligpu == each);
     let count = usize::try_from(resources.devices()).unwrap_or(usize::MAX);
-    ordered && sized && shares.len() == count
+    ordered
+        && sized
+        && shares.len() == count
+        && placement.slice_milligpu == resources.slice_milligpu
 }
 
 /// The GPU is of an acceptable model and large enough.

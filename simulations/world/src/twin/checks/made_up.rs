@@ -69,6 +69,7 @@ pub(super) fn placed(state: &mut State, id: u64, tasks: &[(u32, &[(u16, u32)])])
                 gpus: (gpus.iter())
                     .map(|&(gpu, milligpu)| GpuShare { gpu, milligpu })
                     .collect(),
+                slice_milligpu: 0,
             },
             phase: TaskPhase::Running { since_ms: 0 },
         });

@@ -14,6 +14,7 @@ fn on(node: u32) -> Vec<TaskPlacement> {
             gpu: 0,
             milligpu: MILLI,
         }],
+        slice_milligpu: 0,
     }]
 }
 

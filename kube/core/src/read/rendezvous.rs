@@ -1,0 +1,242 @@
+//! Whether a container's rendezvous involves other pods, judged by the values in its variables, command and inline script.
+//!
+//! A value that cannot be read counts as involving them: half a gang can deadlock, while a needless gang only waits longer.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use serde_json::Value;
+
+use super::api::{Container, Variable};
+
+/// A container that mentions none of these has no rendezvous.
+const KEYWORDS: [&str; 7] = [
+    "master_addr",
+    "world_size",
+    "nnodes",
+    "rdzv",
+    "node_rank",
+    "machine_rank",
+    "coordinator_address",
+];
+/// Stands for a value that is known only at run time.
+const UNKNOWN: &str = "?";
+/// Bounds the expansion of variables that refer to each other.
+const MAX_DEPTH: u32 = 4;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Setting {
+    Nodes,
+    Address,
+    NodeRank,
+    WorldSize,
+    /// An option that local runs have too, such as `--rdzv-backend`.
+    Neutral,
+    /// Any other word with a keyword in it.
+    Other,
+}
+
+fn normalised(word: &str) -> String {
+    word.trim_start_matches(['-', '+'])
+        .to_lowercase()
+        .replace('-', "_")
+}
+
+fn has_keyword(word: &str) -> bool {
+    let word = normalised(word);
+    KEYWORDS.iter().any(|keyword| word.contains(keyword))
+}
+
+impl Setting {
+    fn named(word: &str) -> Option<Self> {
+        // Hydra and Lightning put a section before the name, and torchrun reads each flag from `PET_NAME` too.
+        let name = normalised(word.rsplit('.').next()?);
+        Some(
+            match name.trim_start_matches("pet_").trim_start_matches("jax_") {
+                "nnodes" | "num_nodes" | "num_machines" => Self::Nodes,
+                "master_addr"
+                | "master_address"
+                | "rdzv_endpoint"
+                | "coordinator_address"
+                | "main_process_ip"
+                | "dist_url"
+                | "init_method" => Self::Address,
+                "node_rank" | "machine_rank" => Self::NodeRank,
+                "world_size" => Self::WorldSize,
+                "rdzv_backend" | "rdzv_id" | "rdzv_conf" | "local_world_size" => Self::Neutral,
+                _ => has_keyword(word).then_some(Self::Other)?,
+            },
+        )
+    }
+}
+
+/// A reference such as `$NAME`, `$(NAME)` or `${NAME:-DEFAULT}` at the start of a word: the name, the default, and the rest of the word.
+fn reference(word: &str) -> Option<(&str, Option<&str>, &str)> {
+    let word = word.strip_prefix('$')?;
+    let Some(inner) = word.strip_prefix(['{', '(']) else {
+        let end = word.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let (name, rest) = word.split_at(end.unwrap_or(word.len()));
+        return Some((name, None, rest));
+    };
+    let (inner, rest) = inner.split_once(['}', ')'])?;
+    Some(match inner.split_once(":-") {
+        Some((name, default)) => (name, Some(default), rest),
+        None => (inner, None, rest),
+    })
+}
+
+fn value_of(variable: &Variable) -> String {
+    match (
+        &variable.value,
+        variable.value_from["fieldRef"]["fieldPath"].as_str(),
+    ) {
+        (_, Some("status.podIP" | "metadata.name")) => "localhost".into(),
+        (Value::String(text), _) => text.trim().into(),
+        _ => UNKNOWN.into(),
+    }
+}
+
+/// The words of a command line or script, without comments and quotes. Each `=` and each end of a statement is a word.
+fn words_of(container: &Container) -> Vec<String> {
+    let parts = container.command.iter().chain(&container.args).map(|part| {
+        let lines = part
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#'));
+        Vec::from_iter(lines).join("\n")
+    });
+    let text = Vec::from_iter(parts)
+        .join(" ")
+        .replace("\\\n", " ")
+        .replace("$(hostname -i)", "localhost")
+        .replace(":=", ":-")
+        .replace(['"', '\''], "")
+        .replace(['[', ']', ','], " ")
+        .replace(['\n', ';', '&'], " ; ")
+        .replace('=', " = ");
+    text.split_whitespace().map(String::from).collect()
+}
+
+struct Variables<'c> {
+    /// [`UNKNOWN`] for one that gets different values, since a script may branch.
+    values: BTreeMap<&'c str, String>,
+    /// No ConfigMap or Secret adds further ones.
+    is_complete: bool,
+}
+
+impl<'c> Variables<'c> {
+    fn expand(&self, word: &str, depth: u32) -> String {
+        let Some((name, default, rest)) = reference(word).filter(|_| depth < MAX_DEPTH) else {
+            return word.into();
+        };
+        let value = match self.values.get(name) {
+            Some(value) => value,
+            None if name.eq_ignore_ascii_case("hostname") => "localhost",
+            None => default.filter(|_| self.is_complete).unwrap_or(UNKNOWN),
+        };
+        format!("{:.256}{rest}", self.expand(value, depth + 1))
+    }
+
+    fn assign(&mut self, name: &'c str, value: &str) {
+        let known = self.values.entry(name).or_insert_with(|| value.into());
+        if known != value {
+            *known = UNKNOWN.into();
+        }
+    }
+}
+
+/// Every rendezvous setting of a container, with its value.
+fn settings_of(container: &Container, words: &[String]) -> Vec<(Setting, String)> {
+    let mut variables = Variables {
+        values: BTreeMap::new(),
+        is_complete: container.env_from.is_empty(),
+    };
+    let mut settings = Vec::new();
+    for variable in &container.env {
+        let value = variables.expand(&value_of(variable), 0);
+        variables.assign(&variable.name, &value);
+        settings.extend(Setting::named(&variable.name).map(|setting| (setting, value)));
+    }
+    for (at, word) in words.iter().enumerate() {
+        let (name, value) = match (reference(word), &words[at + 1..]) {
+            (Some((name, ..)), _) => (name, variables.expand(word, 0)),
+            (None, [equals, value, ..]) if equals == "=" => {
+                let value = variables.expand(value, 0);
+                variables.assign(word, &value);
+                (word.as_str(), value)
+            }
+            (None, [value, ..]) if word.starts_with('-') => {
+                (word.as_str(), variables.expand(value, 0))
+            }
+            // As in `export NAME` or `os.environ[NAME]`.
+            _ => (word.as_str(), variables.expand(&format!("${word}"), 0)),
+        };
+        // That URL only refers to `MASTER_ADDR`.
+        let setting = Setting::named(name).filter(|_| !value.starts_with("env://"));
+        settings.extend(setting.map(|setting| (setting, value)));
+    }
+    settings
+}
+
+fn is_loopback(address: &str) -> bool {
+    let address = address.trim_start_matches("tcp://");
+    let host = address.split(':').next().unwrap_or_default();
+    let ip = address
+        .parse::<IpAddr>()
+        .or_else(|_| host.parse())
+        .or_else(|_| address.parse::<SocketAddr>().map(|socket| socket.ip()));
+    host.eq_ignore_ascii_case("localhost")
+        || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified())
+}
+
+/// False if a container has no rendezvous, or one that stays within its pod.
+pub(super) fn spans_pods(container: &Container) -> bool {
+    let names = container.env.iter().map(|variable| &variable.name);
+    if !names
+        .chain(&container.command)
+        .chain(&container.args)
+        .any(|text| has_keyword(text))
+    {
+        return false;
+    }
+    let words = words_of(container);
+    let settings = settings_of(container, &words);
+    // `None` if the setting is absent.
+    let always = |setting: Setting, test: fn(&str) -> bool| {
+        let values = settings.iter().filter(|(other, _)| *other == setting);
+        values
+            .map(|(_, value)| test(value))
+            .reduce(|all, next| all && next)
+    };
+    let is_one = |count: &str| matches!(count, "1" | "1:1");
+    let allows_one = |count: &str| {
+        !matches!(
+            count.split(':').next().map(str::parse::<u64>),
+            Some(Ok(2..))
+        )
+    };
+    let one_node = always(Setting::Nodes, is_one);
+    let one_process = always(Setting::WorldSize, is_one);
+    let loopback = always(Setting::Address, is_loopback);
+    let is_first_node = always(Setting::NodeRank, |rank| rank == "0") != Some(false);
+    let is_standalone = words.iter().any(|word| word == "--standalone")
+        || container
+            .env
+            .iter()
+            .any(|variable| variable.name == "PET_STANDALONE" && variable.value == "1");
+    let is_local = match (one_node, loopback) {
+        (Some(true), _) => true,
+        _ if always(Setting::Nodes, allows_one) == Some(false) => false,
+        (None, _) if is_standalone || one_process == Some(true) => true,
+        (_, Some(is_loopback)) => is_loopback && is_first_node,
+        (Some(false), None) => is_standalone && is_first_node,
+        (None, None) => {
+            is_first_node
+                && one_process.is_none()
+                && container.env_from.is_empty()
+                && settings
+                    .iter()
+                    .all(|(setting, _)| *setting != Setting::Other)
+        }
+    };
+    !is_local
+}

@@ -1,0 +1,77 @@
+//! A Job is a gang only if its rendezvous reaches beyond the pod.
+
+use berth_pods::Kind;
+use serde_json::{Value, json};
+
+use crate::lab::{Lab, asks, with};
+
+fn is_gang(container: &Value) -> bool {
+    let mut lab = Lab::new();
+    lab.put(Kind::Job, "w", json!({ "spec": { "parallelism": 2 } }));
+    let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "w", "uid": "w", "controller": true });
+    let spec = json!({ "containers": [with(asks(json!({})), container)] });
+    for name in ["a", "b"] {
+        lab.pod(
+            name,
+            json!({ "metadata": { "ownerReferences": [owner] }, "spec": spec }),
+        );
+    }
+    lab.decide().submissions[0].min_workers() == 2
+}
+
+#[test]
+#[rustfmt::skip]
+fn the_values_of_flags_and_variables_decide() {
+    for (variables, script, expected) in [
+        ("", "torchrun --standalone --nnodes=1 t.py", false),
+        ("", "torchrun --nnodes 1:1 --node-rank 0 t.py", false),
+        ("", "torchrun \\\n--nnodes \\\n'1' --rdzv_id $RANDOM --rdzv_endpoint $head:$port t.py", false),
+        ("", "torchrun --rdzv-backend=c10d --rdzv-endpoint=localhost:0 t.py", false),
+        ("", "torchrun --rdzv-backend c10d --rdzv-endpoint=[::1]:29400 t.py", false),
+        ("", "torchrun --nnodes=1:2 --rdzv_endpoint=localhost:6000 t.py", false),
+        ("", "torchrun --master_addr=$(hostname -i) t.py", false),
+        ("", "export MASTER_ADDR=localhost\n# torchrun --nnodes=2\ntorchrun --rdzv_endpoint=$MASTER_ADDR:29400 t.py", false),
+        ("", "NNODES=${NNODES:-1}; torchrun --nnodes=\"$NNODES\" t.py", false),
+        ("", "accelerate launch --num_machines 1 --machine_rank 0 t.py", false),
+        ("", "python t.py --world-size 4 --dist-url tcp://127.0.0.1:2345", false),
+        ("", "os.environ['MASTER_ADDR'] = '127.0.0.1'", false),
+        ("", "python graph.py --num_nodes 100", false),
+        ("MASTER_ADDR=localhost WORLD_SIZE=8", "python t.py --dist-url env://", false),
+        ("WORLD_SIZE=1", "python t.py", false),
+        ("PET_NNODES=1", "torchrun t.py", false),
+        ("N=1", "torchrun --nnodes=$(N) t.py", false),
+        ("MASTER_ADDR=w-0.w", "torchrun --standalone t.py", false),
+        ("JAX_COORDINATOR_ADDRESS=0.0.0.0:1234", "python t.py", false),
+        ("", "torchrun --nnodes=16 t.py", true),
+        ("", "torchrun --nnodes=1:4 --rdzv-endpoint=etcd:2379 t.py", true),
+        ("", "torchrun --nnodes=$NODES --node_rank=$JOB_COMPLETION_INDEX --rdzv_endpoint=$HEAD t.py", true),
+        ("", "accelerate launch --machine_rank $JOB_COMPLETION_INDEX t.py", true),
+        ("", "if first; then A=localhost; else A=w-0; fi; torchrun --master-addr $A t.py", true),
+        ("", "MASTER_ADDR=$(hostname | cut -d- -f1)-0 python t.py", true),
+        ("", "torchrun --standalone --nnodes=1 check.py && torchrun --nnodes=2 t.py", true),
+        ("NNODES=2", "torchrun --nnodes=${NNODES:-1} t.py", true),
+        ("MASTER_ADDR=localhost", "torchrun --nnodes=2 t.py", true),
+        ("MASTER_ADDR=localhost-0.w", "python t.py", true),
+        ("WORLD_SIZE=2 LOCAL_WORLD_SIZE=1", "python t.py", true),
+        ("A=$(B) B=$(A)", "torchrun --nnodes=$A t.py", true),
+    ] {
+        let pairs = variables.split(' ').filter_map(|pair| pair.split_once('='));
+        let env = Vec::from_iter(pairs.map(|(name, value)| json!({ "name": name, "value": value })));
+        assert_eq!(is_gang(&json!({ "env": env, "command": ["sh", "-c", script] })), expected, "{variables} {script}");
+        if !script.contains('\n') {
+            assert_eq!(is_gang(&json!({ "env": env, "args": Vec::from_iter(script.split(' ')) })), expected, "{script}");
+        }
+    }
+}
+
+#[test]
+fn a_value_from_elsewhere_may_name_another_pod() {
+    let address = |source| json!({ "env": [{ "name": "MASTER_ADDR", "valueFrom": source }] });
+    assert!(!is_gang(&address(
+        json!({ "fieldRef": { "fieldPath": "status.podIP" } })
+    )));
+    assert!(is_gang(&address(json!({ "configMapKeyRef": {} }))));
+    assert!(is_gang(
+        &json!({ "envFrom": [{}], "args": ["--nnodes=${N:-1}"] })
+    ));
+}

@@ -1,0 +1,67 @@
+//! The outcome of a job of pods. Unless every pod has exited 0, it completes only if the workload's owner has succeeded.
+
+use berth_types::pods::OwnerResult;
+use berth_types::{AttemptEnd, AttemptPhase, Rank, TaskPhase};
+
+use super::Job;
+
+const OWNER_FAILED: &str = "the owner of its pods has failed";
+
+impl Job {
+    pub(crate) fn owner_result(&self) -> Option<OwnerResult> {
+        self.spec.pods.as_ref()?.owner_result
+    }
+
+    /// For each task, whether it has exited 0.
+    fn successes(&self) -> impl Iterator<Item = bool> {
+        let tasks = self.attempt.iter().flat_map(|attempt| &attempt.tasks);
+        tasks.map(|task| matches!(task.phase, TaskPhase::Ended { code: 0, .. }))
+    }
+
+    /// True if all its pods have ended, only some of them with 0, and their owner has yet to finish. It holds no resources meanwhile.
+    pub fn awaits_owner(&self) -> bool {
+        let phase = self.attempt.as_ref().map(|attempt| &attempt.phase);
+        self.owner_result() == Some(OwnerResult::Pending)
+            && self.tally.live() == 0
+            && !matches!(phase, Some(AttemptPhase::Stopping(_)))
+            && self.successes().any(|is_success| is_success)
+            && !self.successes().all(|is_success| is_success)
+    }
+
+    /// How an attempt ends whose pods are all gone; `None` if no bridge has reported on their owner.
+    pub(crate) fn end_by_owner(&self) -> Option<AttemptEnd> {
+        let result = self.owner_result()?;
+        Some(
+            match (
+                result,
+                self.failure().filter(|end| *end != AttemptEnd::Cancelled),
+            ) {
+                (OwnerResult::Succeeded, _) => AttemptEnd::Completed,
+                (_, Some(failure)) => failure,
+                (OwnerResult::Failed, None) => AttemptEnd::Failed {
+                    rank: Rank(0),
+                    code: 1,
+                    reason: OWNER_FAILED.to_owned(),
+                },
+                _ if self.successes().all(|is_success| is_success) => AttemptEnd::Completed,
+                _ => AttemptEnd::Cancelled,
+            },
+        )
+    }
+
+    /// The reason for an end that follows from the owner's result.
+    pub(crate) fn owner_reason(&self, end: &AttemptEnd) -> Option<&'static str> {
+        Some(match (end, self.owner_result()?) {
+            (AttemptEnd::Completed, OwnerResult::Succeeded) => "its workload has succeeded",
+            (AttemptEnd::Completed, _) => "every pod exited 0",
+            (AttemptEnd::Failed { reason, .. }, _) if reason == OWNER_FAILED => OWNER_FAILED,
+            (AttemptEnd::Cancelled, OwnerResult::Aborted) => {
+                "pods were deleted, and their owner was deleted or suspended"
+            }
+            (AttemptEnd::Cancelled, OwnerResult::Unknown) => {
+                "pods were deleted, and no result of their owner was seen"
+            }
+            _ => return None,
+        })
+    }
+}
