@@ -1,6 +1,6 @@
-//! Operations of several steps on masters and on the instances of pools. Each is recorded before it begins, so any leader finishes it.
+//! Operations of several steps that no other record has. Each is recorded before it begins, so any leader finishes it.
 
-use berth_types::MasterId;
+use berth_types::{Epoch, JobId, MasterId};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,22 @@ pub struct Operations {
     /// Instances that are entering or leaving their pool, by node name. A node in service has no record.
     #[serde(with = "persistent::map")]
     pub instances: OrdMap<String, Instance>,
+    /// The last two batch splits of rebalanced jobs, oldest first. Those of ended attempts go when the next one is recorded.
+    #[serde(with = "persistent::map")]
+    pub splits: OrdMap<JobId, Vec<BatchSplit>>,
+}
+
+/// How the ranks of a gang divide each batch. A rank that misses it trains on the wrong samples.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchSplit {
+    /// The attempt.
+    pub epoch: Epoch,
+    /// Its generation, or 0.
+    pub generation: u32,
+    /// The first step that it applies to.
+    pub from_step: u64,
+    /// By rank, in thousandths of an equal part.
+    pub parts: Vec<u32>,
 }
 
 /// A machine that a pool's provider creates or deletes.
@@ -52,6 +68,8 @@ pub enum OperationStep {
     },
     /// Sets or deletes the record of the instance with this node name.
     SetInstance(String, Option<Instance>),
+    /// All ranks of this job are to change their parts of a batch.
+    SplitBatch(JobId, BatchSplit),
 }
 
 impl Operations {
@@ -74,6 +92,8 @@ impl State {
     /// A restored cluster has its own masters. It decides terminations again, since a name may have a new instance by now.
     pub(crate) fn restore_operations(&mut self) {
         self.operations.retiring.clear();
+        // Ranks may have newer ones.
+        self.operations.splits.clear();
         for (name, mut instance) in self.operations.instances.clone() {
             if instance.phase == InstancePhase::Terminating {
                 instance.phase = match self.node_named(&name) {

@@ -5,10 +5,11 @@
 //! steps --none for too long--> hangs (told, stacks into the logs) --none for the job's `hang_timeout`--> its attempt ends
 //!   ^-----------a step-----------'
 //! ```
-//! All of it is the leader's memory. A new leader knows how long steps take from the job's record, and learns the rest anew.
+//! All but batch splits is the leader's memory. A new leader knows how long steps take from the job's record, and learns the rest anew.
 
 mod cures;
 mod gain;
+mod splits;
 mod words;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,6 +70,7 @@ struct Pace {
     balancing: BTreeSet<Rank>,
     /// New parts that are not in force yet.
     coming: Option<Coming>,
+    splits: splits::Splits,
     /// The step at which it was last found to be slowed down, and when that was heard of.
     slow_from: (u64, u64),
     /// What slow ranks cost is booked up to here.
@@ -99,6 +101,7 @@ impl Paces {
             hang: None,
             balancing: BTreeSet::new(),
             coming: None,
+            splits: splits::Splits::default(),
             slow_from: (0, now_ms),
             booked_ms: now_ms,
         };
@@ -205,7 +208,8 @@ impl Leader<'_> {
             }
             let care = paces.care.entry(*id).or_default();
             notes.extend(care.gained(pace));
-            let cure = pace.cure(now_ms, state, job, care, self.agents);
+            let cure = pace.cure(now_ms, state, job, care);
+            self.advance_split(job, pace);
             let (bundle, done) = cure.unzip();
             notes.extend(done);
             for note in notes {

@@ -78,7 +78,10 @@ struct Training {
 
 impl Training {
     fn start(shape: impl FnOnce(&mut JobSpec)) -> Self {
-        let mut cluster = Cluster::new(1);
+        Self::start_on(Cluster::new(1), shape)
+    }
+
+    fn start_on(mut cluster: Cluster, shape: impl FnOnce(&mut JobSpec)) -> Self {
         for (session, name) in [(1, "n1"), (2, "n2"), (3, "n3")] {
             cluster.connect(session, name, 7, Vec::new());
         }
@@ -198,6 +201,7 @@ fn ranks_that_take_any_part_of_a_batch_get_one_by_their_speed() {
             training.steps(1, uneven);
         }
     }
+    training.steps(1, uneven);
     let shares: Vec<_> = training.told().into_iter().flat_map(|d| d.shares).collect();
     assert_eq!(shares.len(), 2, "one for each node of the gang");
     assert_eq!(shares[0], shares[1]);
@@ -212,6 +216,35 @@ fn ranks_that_take_any_part_of_a_batch_get_one_by_their_speed() {
     assert!(
         matches!(&gained[..], [text] if text.ends_with(expected)),
         "{gained:?}"
+    );
+}
+
+#[test]
+fn the_next_leader_brings_a_batch_split_to_all_ranks() {
+    let mut training = Training::start_on(Cluster::new(3), |_| ());
+    training.balances = true;
+    training.steps(20, [400; RANKS]);
+    assert!((0..25).any(|_| {
+        training.steps(1, [400, 400, 400, 800]);
+        !training.events("job.cured").is_empty()
+    }));
+    training.cluster.change_leader();
+    // The old leader's directives are lost.
+    training.told();
+    for node in 1..=3 {
+        let ranks = (0..)
+            .zip(&training.gang.nodes)
+            .filter(|(_, on)| **on == node);
+        let tasks = ranks.map(|(rank, _)| (key(training.gang.job, 1, rank), running()));
+        training
+            .cluster
+            .connect(node, &format!("n{node}"), 7, tasks.collect());
+    }
+    training.steps(2, [400, 400, 400, 800]);
+    let shares = training.told().into_iter().flat_map(|told| told.shares);
+    assert_eq!(
+        Vec::from_iter(shares.map(|shares| shares.parts)),
+        [[1142, 1142, 1142, 571]; 2]
     );
 }
 

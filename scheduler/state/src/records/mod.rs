@@ -281,7 +281,7 @@ pub struct State {
     /// Teams and QOS.
     #[serde(default)]
     pub teams: crate::teams::Teams,
-    /// Changes of masters and of pools that are in progress.
+    /// Changes of masters, pools and batch splits that are in progress.
     #[serde(default)]
     pub operations: crate::operations::Operations,
     /// Deadlines, users and counts. Derived.

@@ -3,14 +3,24 @@
 use berth_state::apply::apply;
 use berth_state::codec::{decode_state, encode_state};
 use berth_state::command::{CLUSTER_VERSION, ProposalTag};
-use berth_state::operations::{Instance, InstancePhase, OperationStep};
+use berth_state::operations::{BatchSplit, Instance, InstancePhase, OperationStep};
 use berth_state::{Command, LogEntry, State};
-use berth_types::{MasterId, MasterInfo};
+use berth_types::{Epoch, JobId, MasterId, MasterInfo};
 
 pub(crate) fn commands() -> Vec<(&'static str, Command)> {
+    let split = BatchSplit {
+        epoch: Epoch(2),
+        generation: 1,
+        from_step: 300,
+        parts: vec![1_500, 500],
+    };
     vec![
         ("RetireMaster", retire(1, Some(4))),
         ("SetInstance", terminate()),
+        (
+            "SplitBatch",
+            Command::RecordOperation(OperationStep::SplitBatch(JobId(7), split)),
+        ),
     ]
 }
 

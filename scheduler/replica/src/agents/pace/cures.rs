@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::{NodeId, Shares};
+use berth_types::NodeId;
 
 use super::{Care, Note, Pace, node_of, words};
-use crate::agents::Agents;
 use crate::pace::{Cure, Offer, Slow};
 use berth_planner::relocate;
 use berth_state::command::{Bundle, PaceNote};
+use berth_state::operations::BatchSplit;
 use berth_state::{Job, State};
 
 /// Every rank has heard of new shares after this.
@@ -20,8 +20,8 @@ const MAX_DOUBLINGS: u32 = 6;
 
 /// Parts of a batch that are in force from a step on.
 pub(super) struct Coming {
-    from_step: u64,
-    parts: Vec<f64>,
+    pub(super) from_step: u64,
+    pub(super) parts: Vec<f64>,
 }
 
 impl Pace {
@@ -32,7 +32,6 @@ impl Pace {
         state: &State,
         job: &Job,
         care: &mut Care,
-        agents: &mut Agents,
     ) -> Option<(Option<Bundle>, Note)> {
         if let Some(coming) = self.coming.take_if(|c| c.from_step <= self.beat.step()) {
             self.gang.set_shares(&coming.parts);
@@ -44,7 +43,7 @@ impl Pace {
         if self.gang.slow().next().is_none() {
             // Nobody is slow any more: equal parts cost nothing.
             let parts = shares?;
-            self.share(job, parts, agents);
+            self.share(parts);
             let text = "gives every rank an equal part of each batch again".to_owned();
             return Some((None, (PaceNote::Cured, text)));
         }
@@ -70,7 +69,7 @@ impl Pace {
         );
         if offer.cure == Cure::Rebalance {
             care.buy(self, false);
-            self.share(job, shares?, agents);
+            self.share(shares?);
             let text = format!("gives stragglers less of each batch: {why}");
             return Some((None, (PaceNote::Cured, text)));
         }
@@ -111,25 +110,15 @@ impl Pace {
         start_ms.max(LEAST_RESTART_MS).saturating_add(again_ms)
     }
 
-    fn share(&mut self, job: &Job, parts: Vec<f64>, agents: &mut Agents) {
-        let Some(attempt) = &job.attempt else {
-            return;
-        };
+    fn share(&mut self, parts: Vec<f64>) {
         let steps = SHARES_MS / self.beat.step_ms().max(1) + 2;
         let from_step = self.beat.step().saturating_add(steps);
-        let shares = Shares {
-            job: job.id,
-            epoch: attempt.epoch,
+        self.splits.unproposed = Some(BatchSplit {
+            epoch: self.epoch,
+            generation: self.generation,
             from_step,
             parts: parts.iter().map(|part| (part * 1000.0) as u32).collect(),
-        };
-        let tasks = attempt.tasks.iter().map(|task| task.placement.node);
-        for node in tasks.collect::<BTreeSet<_>>() {
-            if let Some((id, session)) = agents.of_node(node) {
-                session.out.shares.push(shares.clone());
-                agents.dirty.insert(id);
-            }
-        }
+        });
         self.coming = Some(Coming { from_step, parts });
     }
 }

@@ -1,10 +1,10 @@
 //! Records the steps of [operations](crate::operations).
 
-use berth_types::MasterId;
+use berth_types::{JobId, MasterId};
 
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
-use crate::operations::OperationStep;
+use crate::operations::{BatchSplit, OperationStep};
 
 impl Transition<'_> {
     pub(in crate::apply) fn record_operation(
@@ -17,11 +17,25 @@ impl Transition<'_> {
                 return self.retire_master(*id, *successor);
             }
             OperationStep::SetInstance(name, Some(instance)) => {
-                instances.insert(name.clone(), instance.clone())
+                _ = instances.insert(name.clone(), instance.clone())
             }
-            OperationStep::SetInstance(name, None) => instances.remove(name),
-        };
+            OperationStep::SetInstance(name, None) => _ = instances.remove(name),
+            OperationStep::SplitBatch(job, split) => self.split_batch(*job, split),
+        }
         Ok(())
+    }
+
+    fn split_batch(&mut self, job: JobId, split: &BatchSplit) {
+        let all = &mut self.state.operations.splits;
+        let previous = all.remove(&job).and_then(|mut splits| splits.pop());
+        all.insert(job, previous.into_iter().chain([split.clone()]).collect());
+        for ended in Vec::from_iter(
+            all.keys()
+                .copied()
+                .filter(|job| !self.state.active.contains(job)),
+        ) {
+            all.remove(&ended);
+        }
     }
 
     fn retire_master(
