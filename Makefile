@@ -1,4 +1,4 @@
-# `make demo` shows Berth's main job on real data. `make check`, `make test` and `make test-release` are all checks and tests.
+# `make demo` shows Berth's main job on real data. `make test` runs the quick tests, and `make test-all` every check and test.
 # Each sets up what it needs in .deps and target; nothing is installed on the machine.
 SHELL      := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -19,11 +19,11 @@ export PYTHONDONTWRITEBYTECODE := 1
 # Tests are weighed in quarters of a core: .config/nextest.toml.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((4 * $$(nproc))))
 
-.PHONY: help bench-against demo check test test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
-.PHONY: train bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image kubernetes-tests
-.PHONY: lint rust-lint fast-tests build sdk-test demo-check doc-tests rust-tests
-.PHONY: page-lint page-tests tools release-build licences documentation release-tests long-tests torch-tests released-build upgrade-tests serving-tests soak-tests chaos
-.PHONY: prerequisites release-prerequisites nextest venv libtorch prometheus environments
+.PHONY: help bench-against demo check test test-all test-suites test-system test-release test-long test-install test-published test-serving test-upgrade bench-gateway bench-serving bench-page restarts slurm bench-slurm page picture soak frameworks packages clean
+.PHONY: train bench-etcd bench-history bench-scripts kubernetes bench-kubernetes image
+.PHONY: lint rust-lint fast-tests build sdk-test tiers-test demo-check python-tests doc-tests rust-tests
+.PHONY: page-lint licences documentation suites-download suites-build suites-run suites-extra torch-tests released-build soak-tests chaos
+.PHONY: prerequisites nextest venv libtorch prometheus
 
 # What the demo runs. `cargo xtask demo` does the same, and would build xtask first.
 DEMO := -p berth-cli -p berth-scheduler -p berth-agent -p berth-tests \
@@ -36,7 +36,7 @@ XTASK   := $(CARGO) run --quiet --locked --bin xtask --
 NEXTEST := $(CARGO) nextest run --locked
 TORCH   := --features berth-train/torch
 # Runs Node in the page's folder, with the programs of a profile first on the PATH.
-NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$(CURDIR)/.deps/frameworks/sign-in/bin:$$PATH" env -C ui/web node
+NODE     = PATH="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd):$$PATH" env -C ui/web node
 # The stand-in for NVML lies in deps.
 KUBE     = dir="$$(cd "$${CARGO_TARGET_DIR:-target}/$(1)" && pwd)"; PATH="$$dir:$$PATH:$$dir/deps" tests/kubernetes/run
 
@@ -57,33 +57,36 @@ train: libtorch ## train the placement network by PPO on built-in workloads, and
 
 # Before `make test`, which has the fast tests too, `make check FAST=` leaves them out.
 FAST := fast-tests
-# CI checks the documentation beside the tests.
-DOCS := documentation
 
 check: prerequisites ## for the edit loop: format, lints and the fast tests
 	@$(PHASES) 'make check' lint rust-lint $(FAST)
 
-test: prerequisites ## all tests that need only Rust, a C compiler and Python
-	@$(PHASES) 'make test' build sdk-test demo-check doc-tests rust-tests
+test: prerequisites ## test the pure cores, and each feature briefly on real processes; needs only Rust, a C compiler and Python
+	@$(PHASES) 'make test' build python-tests doc-tests rust-tests
 
-test-release: release-prerequisites ## test packages, installs, accounts, frameworks, web UI, trainer and licences; needs Debian, 3 GB
-	@$(PHASES) 'make test-release' tools release-build licences $(DOCS) page-lint release-tests kubernetes-tests page-tests torch-tests
+# tests/tiers/suites.py defines the suites.
+SUITES         := system
+RELEASE_SUITES := packages frameworks kubernetes web-ui trainer traces
 
-test-long: release-prerequisites nextest ## slow tests: stragglers on real processes, multi-host launchers, more frameworks, many resizes
-	@$(PHASES) 'make test-long' tools build long-tests
+test-suites: prerequisites ## run the suites of CONTRIBUTING.md in one pool; SUITES="system web-ui"
+	@$(PYTHON) tests/tiers/suites.py filter $(SUITES) > /dev/null
+	@$(PHASES) 'suites $(SUITES)' suites-download suites-build suites-run suites-extra
 
-test-install: prerequisites nextest ## test that cargo install from git gives a working cluster; rebuilds everything
-	@$(NEXTEST) --tests --profile install
+test-system: ## the other tests of real processes, and the simulations at full size
+test-long: ## slow tests: stragglers on real processes, multi-host launchers, more frameworks, many resizes
+test-install: ## test that cargo install from git gives a working cluster; rebuilds everything
+test-published: ## reproduce published experiments; needs the traces in BERTH_TRACES
+test-serving: ## fine-tune a real model, serve it with llama.cpp and query it with OpenAI's client; needs 3 GB
+test-upgrade: ## the command lines of earlier releases against today's masters; builds those releases
+test-system test-long test-install test-published test-serving test-upgrade: test-%:
+	@$(MAKE) test-suites SUITES=$*
 
-test-published: prerequisites nextest ## reproduce published experiments; needs the traces in BERTH_TRACES
-	@$(NEXTEST) --tests --profile published
+test-release: ## test packages, accounts, frameworks, Kubernetes, web UI, trainer and traces; needs Debian, 3 GB
+	@$(MAKE) test-suites SUITES="$(RELEASE_SUITES)"
 
-test-serving: prerequisites nextest ## fine-tune a real model, serve it with llama.cpp and query it with OpenAI's client; needs 3 GB
-	@$(PYTHON) tests/frameworks/environment.py serving .deps/frameworks/serving
-	@$(PHASES) 'make test-serving' build serving-tests
-
-test-upgrade: prerequisites ## the command lines of earlier releases against today's masters; builds those releases
-	@$(PHASES) 'make test-upgrade' released-build build upgrade-tests
+test-all: ## every check and test; takes hours, and needs root
+	@$(PHASES) 'make test-all' check licences documentation test test-system test-release test-upgrade test-install test-long \
+	    test-published test-serving kubernetes
 
 soak: prerequisites ## property tests and the chaos simulation with a new seed; SEED=N repeats a run
 	@seed=$(or $(SEED),$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')); echo "seed $$seed"; \
@@ -169,7 +172,7 @@ packages: prerequisites ## build Debian packages into target/debian and a Python
 
 lint: $(LINT)/.installed ## lint and type-check the Python code
 	@$(LINT)/bin/ruff check --quiet . deploy/image/build
-	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth deploy/image/build
+	@$(LINT)/bin/mypy --strict --no-error-summary sdk/python/berth deploy/image/build tests/tiers/suites.py
 
 $(LINT)/.installed: tests/lint.txt
 	@$(PYTHON) -m venv $(LINT)
@@ -179,10 +182,6 @@ $(LINT)/.installed: tests/lint.txt
 page-lint: $(PAGE) ## lint and type-check the web UI, and check that ui/web/dist is up to date
 	@cd ui/web && npx biome check --error-on-warnings && npx tsc && node build.js node_modules/.built
 	@diff -rq ui/web/dist ui/web/node_modules/.built || { echo "error: the built page is stale. hint: make page" >&2; exit 1; }
-
-page-tests: $(PAGE) ## test the web UI in Chromium, with the binaries of `make build`
-	@$(PYTHON) tests/frameworks/environment.py sign-in .deps/frameworks/sign-in
-	@$(call NODE,debug) --test --test-concurrency=3 --test-reporter=spec tests/page.test.js tests/team.test.js tests/demo.test.js
 
 $(PAGE): ui/web/package-lock.json
 	@$(NEED); need npm 'install Node.js 20 or newer, with npm'
@@ -195,15 +194,21 @@ sdk-test: ## tests of the Python package, standard library only
 demo-check: prerequisites $(STAMP) ## the demo's training job by itself: kill, resume, compare
 	@PYTHONPATH=sdk/python $(VENV)/bin/python -m unittest discover --start-directory examples/digits --pattern 'test_*.py'
 
+tiers-test:
+	@$(PYTHON) -m unittest discover --start-directory tests/tiers
+
+python-tests:
+	@$(MAKE) --jobs --keep-going --output-sync sdk-test demo-check tiers-test
+
 rust-lint:
 	@$(XTASK) lints
 
 fast-tests: nextest
 	@$(NEXTEST) --lib --status-level slow
 
-# Tests with real processes start the programs. They are built together, so that they have the same features.
+# Tests with real processes start the binaries. They are built together, so that they have the same features.
 build:
-	@$(MAKE) $(STAMP) & $(CARGO) build --locked --bins --tests; wait $$!
+	@$(MAKE) $(STAMP) & $(CARGO) build --locked $(addprefix --bin ,berth berth-scheduler berth-agent berth-sim) --tests; wait $$!
 
 doc-tests:
 	@$(CARGO) test --quiet --locked --doc
@@ -211,35 +216,35 @@ doc-tests:
 rust-tests: nextest
 	@$(NEXTEST) --tests
 
-# Downloads come while something is built.
-tools: .deps/tools/bin/cargo-deny
-	@$(MAKE) libtorch prometheus & $(XTASK) tools; wait $$!
-
-release-build:
-	@$(MAKE) environments & $(CARGO) build --locked --bins --tests && $(CARGO) test --quiet --locked $(TORCH) --lib --no-run; wait $$!
-
-licences:
+licences: .deps/tools/bin/cargo-deny
 	@$(XTASK) deny
 
 documentation:
 	@$(XTASK) docs
 
-release-tests: nextest
-	@$(NEXTEST) --tests --profile release --filterset "$$(tests/tiers/possible)"
+suites-download: $(SUITES:%=download-%)
 
-kubernetes-tests:
-	@if unshare --mount --net --pid --fork true 2> /dev/null; then \
-	    tests/kubernetes/install .deps/kubernetes; $(call KUBE,debug) test_placement test_volumes test_chart.Validation; \
-	else echo "LEFT OUT: Kubernetes: no namespaces can be made, which takes root" >&2; fi
+# With these files nextest calls no cargo, which is then free for the lints.
+METADATA := "$${CARGO_TARGET_DIR:-target}"/nextest
 
-long-tests:
-	@$(NEXTEST) --tests --profile long --filterset "$$(tests/tiers/possible)"
+suites-build: nextest $(if $(filter upgrade,$(SUITES)),released-build)
+	@$(CARGO) build --locked --bins --tests
+	@$(if $(filter packages long,$(SUITES)),$(XTASK) tools cargo-deb)
+	@mkdir -p $(METADATA)
+	@$(CARGO) metadata --locked --format-version 1 --no-deps > $(METADATA)/cargo.json
+	@$(CARGO) nextest list --locked --tests --list-type binaries-only --message-format json > $(METADATA)/binaries.json
+
+suites-run:
+	@$(CARGO) nextest run --cargo-metadata $(METADATA)/cargo.json --binaries-metadata $(METADATA)/binaries.json \
+	    --ignore-default-filter --filterset "$$($(PYTHON) tests/tiers/suites.py filter $(SUITES))"
+
+suites-extra: $(if $(filter web-ui,$(SUITES)),page-lint) $(if $(filter trainer,$(SUITES)),torch-tests)
 
 # Apart from the others, which pack the programs: a packaged trainer links no libtorch.
 torch-tests: nextest
-	@$(NEXTEST) $(TORCH) --lib --profile release --filterset 'test(/^(ppo|scaler)::/)'
+	@$(NEXTEST) $(TORCH) --lib --ignore-default-filter --filterset 'package(=berth-train) & test(/^(ppo|scaler)::/)'
 
-RELEASES := 1d2f392 539a154 9fb97b12
+RELEASES := 1d2f392 539a154 9fb97b12 499c9899
 
 released-build: $(RELEASES:%=.deps/released/%/berth)
 
@@ -249,12 +254,6 @@ released-build: $(RELEASES:%=.deps/released/%/berth)
 	@cd $(@D)/source && $(CARGO) build --locked --profile quick --target-dir ../../target -p berth-cli --bin berth \
 	    $(addprefix --config profile.quick.,'inherits="dev"' opt-level=0 debug=false debug-assertions=false overflow-checks=false incremental=false)
 	@cp .deps/released/target/quick/berth $@
-
-serving-tests: nextest
-	@$(NEXTEST) --tests --profile serving
-
-upgrade-tests: nextest
-	@$(NEXTEST) --tests --profile upgrade
 
 soak-tests: nextest
 	@BERTH_SOAK=1 PROPTEST_RNG_SEED=$(SEED) BERTH_RAFT_FIRST_SEED=$(SEED) $(NEXTEST) --tests --profile soak --status-level slow
@@ -277,13 +276,37 @@ prometheus: .deps/prometheus/usr/bin/promtool
 
 # promtool has a package of its own from Debian 13 on.
 .deps/prometheus/usr/bin/promtool:
+	@$(NEED); need dpkg-deb 'these tests make and install Debian packages: run them on Debian or Ubuntu'
 	@tests/tiers/unpack-debian .deps/prometheus prometheus promtool
 
-# A test installs one that is missing here, and its time runs meanwhile.
-environments:
-	@for name in training apptainer dask mpi mpich slurm sign-in; do \
-	    $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; \
-	done
+# A test installs an environment that is missing here, and its time runs meanwhile.
+ENVIRONMENTS = for name in $(1); do $(PYTHON) tests/frameworks/environment.py $$name .deps/frameworks/$$name; done
+
+download-install download-published download-traces: ;
+
+download-system download-upgrade:
+	@$(call ENVIRONMENTS,grpc notebook)
+
+download-packages: prometheus
+	@$(NEED); need systemd-analyze 'apt-get install systemd'; need pgrep 'apt-get install procps'; need ip 'apt-get install iproute2'
+	@$(call ENVIRONMENTS,apptainer training mpi mpich dask)
+
+download-frameworks download-long:
+	@$(NEED); need pgrep 'apt-get install procps'; need ip 'apt-get install iproute2'
+	@$(call ENVIRONMENTS,apptainer training mpi mpich dask slurm)
+
+download-kubernetes:
+	@tests/kubernetes/install .deps/kubernetes
+
+download-web-ui: $(PAGE)
+	@$(NEED); need "$${CHROMIUM:-chromium}" 'apt-get install chromium, or name the browser in CHROMIUM'
+	@$(call ENVIRONMENTS,sign-in)
+
+download-trainer: libtorch
+	@$(NEED); need c++ 'apt-get install g++'
+
+download-serving:
+	@$(call ENVIRONMENTS,serving)
 
 venv: $(STAMP) ## install the demo's Python packages into .deps/venv
 
@@ -297,17 +320,6 @@ $(STAMP): examples/digits/requirements.txt
 	@touch $@
 
 NEED = need() { command -v "$$1" > /dev/null || { echo "error: $$1 is missing. hint: $$2" >&2; exit 1; }; }
-
-release-prerequisites: prerequisites
-	@$(NEED); \
-	need dpkg-deb 'these tests make and install Debian packages: run them on Debian or Ubuntu'; \
-	need c++ 'apt-get install g++'; \
-	need systemd-analyze 'apt-get install systemd'; \
-	need pgrep 'apt-get install procps'; \
-	need ip 'apt-get install iproute2'; \
-	need npm 'apt-get install npm'; \
-	need "$${CHROMIUM:-chromium}" 'apt-get install chromium, or name the browser in CHROMIUM'; \
-	command -v mamba conda > /dev/null || need micromamba 'install micromamba, mamba or conda'
 
 prerequisites:
 	@$(NEED); \

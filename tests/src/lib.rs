@@ -18,6 +18,7 @@ pub mod kills;
 pub mod launched;
 pub mod ledger;
 pub mod lessons;
+pub mod network;
 pub mod paced;
 pub mod ports;
 pub mod power;

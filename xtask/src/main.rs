@@ -1,4 +1,4 @@
-//! Checks and chores of this repository. The Makefile calls them: `make check` the lints, `make test-release` the others.
+//! Checks and chores of this repository. The Makefile calls them: `make check` the lints, and CI the others.
 //!
 //! Start at [`Task`]. Each check is one file with one entry point that returns the faults it found; [`steps`] runs
 //! them and prints. The table of crates that must stay PURE is [`house::PURE`].

@@ -179,30 +179,34 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-#[test]
-fn one_write_ends_a_gang_in_a_control_group() {
-    let real = Real::make("gang");
-    let tree = &real.0;
-    let mut child = gang_member(tree);
-    let procs = || read(tree, "cgroup.procs").unwrap_or_default();
-    until("three processes in the group", || {
-        procs().lines().count() == 3
-    });
-    let cgroup = std::fs::read_to_string(format!("/proc/{}/cgroup", child.id())).unwrap();
-    let name = super::super::place::name_in(&cgroup).unwrap();
-    assert_eq!(task_of(&tree.place().name, name), Some(KEY));
-    assert!(!tree.remove(KEY), "it is in use");
-    tree.kill(KEY);
-    assert!(!child.wait().unwrap().success());
-    until("nothing is left", || tree.remove(KEY));
-}
+mod cgroup_v2 {
+    use super::*;
 
-#[test]
-fn what_an_earlier_keeper_left_is_ended_in_a_control_group() {
-    let real = Real::make("sweep");
-    let mut child = gang_member(&real.0);
-    let waiter = std::thread::spawn(move || child.wait().unwrap());
-    assert_eq!(real.0.sweep(), Ok(1));
-    assert!(!waiter.join().unwrap().success());
-    assert_eq!(real.0.sweep(), Ok(0));
+    #[test]
+    fn one_write_ends_a_gang() {
+        let real = Real::make("gang");
+        let tree = &real.0;
+        let mut child = gang_member(tree);
+        let procs = || read(tree, "cgroup.procs").unwrap_or_default();
+        until("three processes in the group", || {
+            procs().lines().count() == 3
+        });
+        let cgroup = std::fs::read_to_string(format!("/proc/{}/cgroup", child.id())).unwrap();
+        let name = crate::cgroup::place::name_in(&cgroup).unwrap();
+        assert_eq!(task_of(&tree.place().name, name), Some(KEY));
+        assert!(!tree.remove(KEY), "it is in use");
+        tree.kill(KEY);
+        assert!(!child.wait().unwrap().success());
+        until("nothing is left", || tree.remove(KEY));
+    }
+
+    #[test]
+    fn what_an_earlier_keeper_left_is_ended() {
+        let real = Real::make("sweep");
+        let mut child = gang_member(&real.0);
+        let waiter = std::thread::spawn(move || child.wait().unwrap());
+        assert_eq!(real.0.sweep(), Ok(1));
+        assert!(!waiter.join().unwrap().success());
+        assert_eq!(real.0.sweep(), Ok(0));
+    }
 }

@@ -61,42 +61,6 @@ impl Drop for Group {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_leaves_its_session_ends_with_its_task_in_a_control_group() {
-    let group = Group::make();
-    let master = FakeMaster::start().await;
-    let keys = format!("[isolation]\ncgroup = {:?}\n", group.0);
-    let mut node = Node::start_with(&[&master.address], &keys);
-    let told = host(&master, "how tasks are isolated", |_| true).await;
-    assert_eq!(told.isolation.kind, IsolationKind::Cgroup, "{told:?}");
-    let (task, other) = (key(1, 1, 0), key(2, 1, 0));
-    master
-        .launch([
-            shell(task, "setsid sleep 600 & echo $!; exit 0"),
-            shell(other, "setsid sleep 600 & echo $!; wait"),
-        ])
-        .await;
-    assert_eq!(master.ended(task).await.code, 0);
-    until("the task's child", || pid_in(&node, task).is_some()).await;
-    let pid = pid_in(&node, task).unwrap();
-    until("the child ends with its task", || !alive(pid)).await;
-    master.running(other).await;
-    // An agent that was upgraded knows how its tasks are held, and still ends all of a gang.
-    node.kill_agent();
-    node.start_agent();
-    master.registration(1).await;
-    until("the other's child", || pid_in(&node, other).is_some()).await;
-    let pid = pid_in(&node, other).unwrap();
-    assert!(alive(pid) && group.0.join("task-2.1.0").is_dir());
-    master.tombstone(other).await;
-    master.ended(other).await;
-    until("nothing is left", || {
-        !alive(pid) && !group.0.join("task-2.1.0").exists()
-    })
-    .await;
-    drop(node);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn without_control_groups_the_node_says_so_and_ends_process_groups() {
     let master = FakeMaster::start().await;
     let node = Node::start_with(&[&master.address], "[isolation]\ncgroup = \"off\"\n");
@@ -233,4 +197,44 @@ async fn a_full_disk_keeps_new_tasks_away_until_there_is_room() {
     let recovered = || newest(&master).is_some_and(|last| last.unfit.is_none());
     until("there is room again", recovered).await;
     drop(node);
+}
+
+mod cgroup_v2 {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn what_leaves_its_session_ends_with_its_task() {
+        let group = Group::make();
+        let master = FakeMaster::start().await;
+        let keys = format!("[isolation]\ncgroup = {:?}\n", group.0);
+        let mut node = Node::start_with(&[&master.address], &keys);
+        let told = host(&master, "how tasks are isolated", |_| true).await;
+        assert_eq!(told.isolation.kind, IsolationKind::Cgroup, "{told:?}");
+        let (task, other) = (key(1, 1, 0), key(2, 1, 0));
+        master
+            .launch([
+                shell(task, "setsid sleep 600 & echo $!; exit 0"),
+                shell(other, "setsid sleep 600 & echo $!; wait"),
+            ])
+            .await;
+        assert_eq!(master.ended(task).await.code, 0);
+        until("the task's child", || pid_in(&node, task).is_some()).await;
+        let pid = pid_in(&node, task).unwrap();
+        until("the child ends with its task", || !alive(pid)).await;
+        master.running(other).await;
+        // An agent that was upgraded knows how its tasks are held, and still ends all of a gang.
+        node.kill_agent();
+        node.start_agent();
+        master.registration(1).await;
+        until("the other's child", || pid_in(&node, other).is_some()).await;
+        let pid = pid_in(&node, other).unwrap();
+        assert!(alive(pid) && group.0.join("task-2.1.0").is_dir());
+        master.tombstone(other).await;
+        master.ended(other).await;
+        until("nothing is left", || {
+            !alive(pid) && !group.0.join("task-2.1.0").exists()
+        })
+        .await;
+        drop(node);
+    }
 }

@@ -3,16 +3,20 @@
 use berth_sim::reproduce::preemption;
 use berth_sim::reproduce::table::Comparison;
 
-#[test]
-fn who_loses_least_goes_first() {
-    let rows = preemption::rows(&preemption::SEEDS).expect("all runs come to their end");
-    for row in &rows {
-        assert_ne!(row.verdict, Comparison::Fail, "{row:?}");
-        // Urgent jobs may start at once.
-        let least = if row.what.contains("wait") { -1.0 } else { 0.0 };
-        assert!(
-            row.measured.is_some_and(|measured| measured > least),
-            "{row:?}"
-        );
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn who_loses_least_goes_first() {
+        let rows = preemption::rows(&preemption::SEEDS).expect("all runs come to their end");
+        for row in &rows {
+            assert_ne!(row.verdict, Comparison::Fail, "{row:?}");
+            // Urgent jobs may start at once.
+            let least = if row.what.contains("wait") { -1.0 } else { 0.0 };
+            assert!(
+                row.measured.is_some_and(|measured| measured > least),
+                "{row:?}"
+            );
+        }
     }
 }

@@ -214,10 +214,14 @@ fn the_weights_of_a_model_divide_that_model_alone() {
     assert_models_are_fair("fifo");
 }
 
-#[test]
-fn long_the_learned_policy_keeps_the_shares_too() {
-    assert_tree_is_fair("learned", Jobs::WholeNodes);
-    assert_tree_is_fair("learned", Jobs::MixedSizes);
-    assert_limit_and_budget("learned");
-    assert_models_are_fair("learned");
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_learned_policy_keeps_the_shares_too() {
+        assert_tree_is_fair("learned", Jobs::WholeNodes);
+        assert_tree_is_fair("learned", Jobs::MixedSizes);
+        assert_limit_and_budget("learned");
+        assert_models_are_fair("learned");
+    }
 }

@@ -26,6 +26,7 @@ async fn main() -> anyhow::Result<ExitCode> {
             .map(|name| Example::named(name))
             .collect::<anyhow::Result<_>>()?,
     };
+    Example::isolate(&examples)?;
     let mut code = ExitCode::SUCCESS;
     println!(
         "{:<18} {:>8} {:>8} {:>12}  result",

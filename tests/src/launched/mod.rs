@@ -106,6 +106,16 @@ pub fn environment(name: &str) -> anyhow::Result<PathBuf> {
     Ok(dir)
 }
 
+/// Installs an [`environment`], and continues in a network namespace: see [`crate::network::isolate`].
+///
+/// # Errors
+/// If either fails.
+pub fn isolated_environment(name: &str) -> anyhow::Result<PathBuf> {
+    let dir = environment(name)?;
+    crate::network::isolate()?;
+    Ok(dir)
+}
+
 /// Nodes that tell themselves apart by their addresses, as hosts do.
 ///
 /// # Errors
@@ -156,6 +166,17 @@ impl Example {
     pub fn named(name: &str) -> anyhow::Result<&'static Self> {
         let known = ALL.iter().find(|example| example.name == name);
         known.with_context(|| format!("there is no example `{name}`"))
+    }
+
+    /// Installs the examples' environments, and continues in a network namespace: see [`crate::network::isolate`].
+    ///
+    /// # Errors
+    /// If either fails.
+    pub fn isolate(examples: &[&Self]) -> anyhow::Result<()> {
+        for example in examples {
+            environment(example.environment)?;
+        }
+        crate::network::isolate()
     }
 
     /// Starts the nodes that it needs.

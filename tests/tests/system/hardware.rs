@@ -111,12 +111,6 @@ async fn the_page_cache_occupies_no_gpu() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_desktop_occupies_no_gpu() {
-    let node = replayed(&own("desktop.txt")).await;
-    assert_eq!(inventory(&node), [("rtx4090", 24_564)]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn mig_instances_are_offered_by_profile() {
     let node = replayed(&own("mig.txt")).await;
     let instances = [("a100-mig-3g.20gb", 19_968), ("a100-mig-1g.5gb", 4_864)];
@@ -168,5 +162,15 @@ fn a_hardware_report_replays_as_itself_and_names_nothing_private() {
         );
         std::fs::write(&file, &first).unwrap();
         assert_eq!(report(&file), first);
+    }
+}
+
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_desktop_occupies_no_gpu() {
+        let node = replayed(&own("desktop.txt")).await;
+        assert_eq!(inventory(&node), [("rtx4090", 24_564)]);
     }
 }

@@ -44,40 +44,44 @@ async fn shown(cluster: &Cluster, what: &str, test: impl Fn(&Value) -> bool) -> 
     wait::until(what, DEADLINE, look).await.unwrap().0
 }
 
-#[tokio::test]
-async fn a_failing_check_drains_the_node_and_a_failing_prolog_does_so_for_good() {
-    let cluster = with_hooks().await;
-    let client = cluster.client().unwrap();
-    let drains = |node: &Value| node["state"] == "draining";
-    let ready = |node: &Value| node["state"] == "ready" && node["connected"] == true;
-    let node = shown(&cluster, "the node is ready", ready).await;
-    assert_eq!(node["isolation"]["kind"], "process-group");
-    script(cluster.dir(), "health", "echo ib0 is down; exit 1");
-    let node = shown(&cluster, "the node drains", drains).await;
-    let reason = node["reason"].as_str().unwrap();
-    assert!(
-        reason.starts_with("health check: ") && reason.ends_with("ib0 is down"),
-        "{reason}"
-    );
-    script(cluster.dir(), "health", "exit 0");
-    shown(&cluster, "the node is back", ready).await;
-    script(cluster.dir(), "prolog", "echo scratch is full >&2; exit 1");
-    let job = client.submit(&spec::shell("short", "true")).await.unwrap();
-    let node = shown(&cluster, "the node drains", drains).await;
-    let reason = node["reason"].as_str().unwrap();
-    assert!(
-        reason.contains("prolog") && reason.ends_with("scratch is full"),
-        "{reason}"
-    );
-    script(cluster.dir(), "prolog", "exit 0");
-    // The check goes on passing, and that is not enough.
-    let undrained = cluster.berth(&["undrain", "n1"]).await;
-    undrained.unwrap().ok().unwrap();
-    shown(&cluster, "the node is back", ready).await;
-    let done = client.wait_state(job, JobState::Completed, DEADLINE).await;
-    assert_eq!(
-        done.unwrap().0.restarts,
-        0,
-        "the node's fault is not the job's"
-    );
+mod smoke {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_failing_check_drains_the_node_and_a_failing_prolog_does_so_for_good() {
+        let cluster = with_hooks().await;
+        let client = cluster.client().unwrap();
+        let drains = |node: &Value| node["state"] == "draining";
+        let ready = |node: &Value| node["state"] == "ready" && node["connected"] == true;
+        let node = shown(&cluster, "the node is ready", ready).await;
+        assert_eq!(node["isolation"]["kind"], "process-group");
+        script(cluster.dir(), "health", "echo ib0 is down; exit 1");
+        let node = shown(&cluster, "the node drains", drains).await;
+        let reason = node["reason"].as_str().unwrap();
+        assert!(
+            reason.starts_with("health check: ") && reason.ends_with("ib0 is down"),
+            "{reason}"
+        );
+        script(cluster.dir(), "health", "exit 0");
+        shown(&cluster, "the node is back", ready).await;
+        script(cluster.dir(), "prolog", "echo scratch is full >&2; exit 1");
+        let job = client.submit(&spec::shell("short", "true")).await.unwrap();
+        let node = shown(&cluster, "the node drains", drains).await;
+        let reason = node["reason"].as_str().unwrap();
+        assert!(
+            reason.contains("prolog") && reason.ends_with("scratch is full"),
+            "{reason}"
+        );
+        script(cluster.dir(), "prolog", "exit 0");
+        // The check goes on passing, and that is not enough.
+        let undrained = cluster.berth(&["undrain", "n1"]).await;
+        undrained.unwrap().ok().unwrap();
+        shown(&cluster, "the node is back", ready).await;
+        let done = client.wait_state(job, JobState::Completed, DEADLINE).await;
+        assert_eq!(
+            done.unwrap().0.restarts,
+            0,
+            "the node's fault is not the job's"
+        );
+    }
 }

@@ -44,49 +44,6 @@ async fn has_read(cluster: &Cluster, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn input_of_every_kind_arrives_whole() {
-    let cluster = cluster(1).await;
-    // Bytes of all values, and many times what may be on its way.
-    let large = "seq 1500000 | gzip -1 > large; cat large large large";
-    let slowly = "berth run sh -c 'sleep 1; cat > copy'";
-    let large = format!("{large} | tee all | {slowly} && cmp all copy && echo same");
-    let rows = [
-        ("echo hello | berth run cat", "hello\n"),
-        (
-            "printf 'no newline' | berth run cat /dev/stdin",
-            "no newline",
-        ),
-        ("berth run wc -c <<< four", "5\n"),
-        (": | berth run wc -c", "0\n"),
-        (": > empty; berth run wc -c < empty", "0\n"),
-        ("berth run wc -c <&-", "0\n"),
-        ("berth run wc -c 0> written", "0\n"),
-        ("berth run cmp - /proc/version < /proc/version", ""),
-        ("berth run sh -c 'head -c 9 | wc -c' < /dev/zero", "9\n"),
-        ("yes | berth run head -1", "y\n"),
-        ("yes | berth run sh -c 'sleep 1; echo unread'", "unread\n"),
-        (
-            "yes | berth run sh -c 'exec <&-; sleep 4; echo closed'",
-            "closed\n",
-        ),
-        // The others read an end at once, and outlast rank 0.
-        (
-            "yes | berth run -n 4 sh -c 'head -1; sleep $((RANK * 2))'",
-            "0: y\n",
-        ),
-        (
-            "seq 3 > list; while read n; do berth run echo $n; done < list",
-            "1\n2\n3\n",
-        ),
-        (&large, "same\n"),
-    ];
-    let started = rows.map(|(line, expected)| (shell(&cluster, line), line, expected));
-    for (child, line, expected) in started {
-        assert_eq!(output(child, line).await, expected, "{line}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn input_goes_on_after_its_agent_and_its_leader_were_killed() {
     let mut cluster = cluster(3).await;
     let mut run = shell(&cluster, "exec berth run tee read");
@@ -131,4 +88,51 @@ async fn a_job_whose_caller_is_killed_does_not_succeed_with_half_its_input() {
     let logs = cluster.berth(&["logs", &job.to_string()]).await.unwrap();
     let said = logs.out + &logs.err;
     assert!(said.contains("cut off after 5 bytes"), "{said}");
+}
+
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn input_of_every_kind_arrives_whole() {
+        let cluster = cluster(1).await;
+        // Bytes of all values, and many times what may be on its way.
+        let large = "seq 1500000 | gzip -1 > large; cat large large large";
+        let slowly = "berth run sh -c 'sleep 1; cat > copy'";
+        let large = format!("{large} | tee all | {slowly} && cmp all copy && echo same");
+        let rows = [
+            ("echo hello | berth run cat", "hello\n"),
+            (
+                "printf 'no newline' | berth run cat /dev/stdin",
+                "no newline",
+            ),
+            ("berth run wc -c <<< four", "5\n"),
+            (": | berth run wc -c", "0\n"),
+            (": > empty; berth run wc -c < empty", "0\n"),
+            ("berth run wc -c <&-", "0\n"),
+            ("berth run wc -c 0> written", "0\n"),
+            ("berth run cmp - /proc/version < /proc/version", ""),
+            ("berth run sh -c 'head -c 9 | wc -c' < /dev/zero", "9\n"),
+            ("yes | berth run head -1", "y\n"),
+            ("yes | berth run sh -c 'sleep 1; echo unread'", "unread\n"),
+            (
+                "yes | berth run sh -c 'exec <&-; sleep 4; echo closed'",
+                "closed\n",
+            ),
+            // The others read an end at once, and outlast rank 0.
+            (
+                "yes | berth run -n 4 sh -c 'head -1; sleep $((RANK * 2))'",
+                "0: y\n",
+            ),
+            (
+                "seq 3 > list; while read n; do berth run echo $n; done < list",
+                "1\n2\n3\n",
+            ),
+            (&large, "same\n"),
+        ];
+        let started = rows.map(|(line, expected)| (shell(&cluster, line), line, expected));
+        for (child, line, expected) in started {
+            assert_eq!(output(child, line).await, expected, "{line}");
+        }
+    }
 }

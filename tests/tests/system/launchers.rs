@@ -1,4 +1,4 @@
-//! Launchers whose examples need nothing installed. Those of real frameworks are in `release`.
+//! Launchers whose examples need nothing installed. Those of real frameworks are in `frameworks`.
 
 use berth_tests::launched::{self, Example};
 
@@ -6,14 +6,6 @@ pub(crate) async fn run(name: &str) {
     let example = Example::named(name).unwrap();
     let mut cluster = example.cluster().await.unwrap();
     let ran = example.start_and_cancel(&cluster).await;
-    cluster.explain(ran).unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watched_checkpoint_outlives_its_node_and_its_files() {
-    let example = Example::named("watched").unwrap();
-    let mut cluster = example.cluster().await.unwrap();
-    let ran = example.run(&mut cluster).await;
     cluster.explain(ran).unwrap();
 }
 
@@ -114,4 +106,16 @@ command = """python3 -c "import urllib.request as r; r.urlretrieve('$URL', 'got-
     let got = |name: &str| std::fs::read_to_string(cluster.dir().join(name)).ok();
     assert_eq!(got("got-0-of-2").as_deref(), Some("weights-1\n"));
     assert_eq!(got("got-1-of-2"), None);
+}
+
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_watched_checkpoint_outlives_its_node_and_its_files() {
+        let example = Example::named("watched").unwrap();
+        let mut cluster = example.cluster().await.unwrap();
+        let ran = example.run(&mut cluster).await;
+        cluster.explain(ran).unwrap();
+    }
 }

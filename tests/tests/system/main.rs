@@ -1,24 +1,28 @@
-//! The programs as real processes. What lies in `release` needs more than the compiler: `make test-release` installs it.
+//! The programs as real processes. `make test` runs the modules named `smoke`; `tests/tiers/suites.py` has the other suites.
 #![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
 
 mod bad_input;
 mod cli;
+mod frameworks;
 mod hardware;
 mod hooks;
 mod input;
+mod kubernetes;
 mod launchers;
 mod manual;
 mod messages;
 mod nemesis;
+mod packages;
 mod policy;
 mod python;
 mod recorded;
-mod release;
 mod released;
 mod repairs;
 mod scenarios;
+mod script;
 mod service;
 mod serving;
 mod slurm;
 mod teams;
 mod upgrade;
+mod web_ui;

@@ -115,28 +115,32 @@ async fn a_message_outlives_its_leader_and_a_receiver_that_fails() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sweep_names_the_values_and_the_error_of_what_has_failed() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let origin = format!("http://{}", listener.local_addr().unwrap());
-    let (told, dir) = (
-        receive(listener, Arc::new(AtomicU16::new(204))),
-        tempfile::tempdir().unwrap(),
-    );
-    let cluster = subscribed(&origin, &dir.path().join("sendmail"), false).await;
-    let file = dir.path().join("sweep.toml");
-    let job = "command = '[ {lr} = 0.1 ] || { echo ValueError: diverged; echo closing >&2; exit 1; }'\n\
-               parameters.lr = [0.1, 0.5]\nrestart.max_restarts = 0";
-    std::fs::write(&file, job).unwrap();
-    cluster
-        .berth(&["submit", file.to_str().unwrap()])
-        .await
-        .unwrap()
-        .ok()
-        .unwrap();
-    let (_, body, _) = told.recv_timeout(SOON).unwrap();
-    assert_eq!(
-        body["berth"]["text"],
-        "job 1 `sweep` failed: 1 completed, 1 failed; failed: 1_1 (lr=0.5)\n1_1, rank 0: ValueError: diverged"
-    );
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_sweep_names_the_values_and_the_error_of_what_has_failed() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let origin = format!("http://{}", listener.local_addr().unwrap());
+        let (told, dir) = (
+            receive(listener, Arc::new(AtomicU16::new(204))),
+            tempfile::tempdir().unwrap(),
+        );
+        let cluster = subscribed(&origin, &dir.path().join("sendmail"), false).await;
+        let file = dir.path().join("sweep.toml");
+        let job = "command = '[ {lr} = 0.1 ] || { echo ValueError: diverged; echo closing >&2; exit 1; }'\n\
+                   parameters.lr = [0.1, 0.5]\nrestart.max_restarts = 0";
+        std::fs::write(&file, job).unwrap();
+        cluster
+            .berth(&["submit", file.to_str().unwrap()])
+            .await
+            .unwrap()
+            .ok()
+            .unwrap();
+        let (_, body, _) = told.recv_timeout(SOON).unwrap();
+        assert_eq!(
+            body["berth"]["text"],
+            "job 1 `sweep` failed: 1 completed, 1 failed; failed: 1_1 (lr=0.5)\n1_1, rank 0: ValueError: diverged"
+        );
+    }
 }

@@ -122,32 +122,37 @@ async fn the_learned_policy_gets_its_say_step_by_step_and_loses_it_again() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_artifact_is_on_every_master_and_outlives_the_leader() {
-    let plan = Plan {
-        agents: 1,
-        ..Plan::default()
-    };
-    let mut cluster = Cluster::start(plan).await.unwrap();
-    let shipped = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../policy/src/learned/shipped.safetensors"
-    );
-    let ok =
-        async |cluster: &Cluster, args: &[&str]| cluster.berth(args).await.unwrap().ok().unwrap();
-    ok(&cluster, &["policy", "load", shipped]).await;
-    ok(&cluster, &["policy", "promote"]).await;
-    ok(&cluster, &["policy", "live"]).await;
-    let before = ok(&cluster, &["policy", "list"]).await;
-    let leader = cluster.client().unwrap().leader().await.unwrap();
-    cluster.kill_master(leader);
-    wait::until("another master leads", SOON, async || {
-        let after = cluster.berth(&["policy", "list"]).await;
-        match after.map(|output| output.out == before) {
-            Ok(true) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    })
-    .await
-    .unwrap();
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_artifact_is_on_every_master_and_outlives_the_leader() {
+        let plan = Plan {
+            agents: 1,
+            ..Plan::default()
+        };
+        let mut cluster = Cluster::start(plan).await.unwrap();
+        let shipped = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../policy/src/learned/shipped.safetensors"
+        );
+        let ok = async |cluster: &Cluster, args: &[&str]| {
+            cluster.berth(args).await.unwrap().ok().unwrap()
+        };
+        ok(&cluster, &["policy", "load", shipped]).await;
+        ok(&cluster, &["policy", "promote"]).await;
+        ok(&cluster, &["policy", "live"]).await;
+        let before = ok(&cluster, &["policy", "list"]).await;
+        let leader = cluster.client().unwrap().leader().await.unwrap();
+        cluster.kill_master(leader);
+        wait::until("another master leads", SOON, async || {
+            let after = cluster.berth(&["policy", "list"]).await;
+            match after.map(|output| output.out == before) {
+                Ok(true) => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await
+        .unwrap();
+    }
 }

@@ -41,11 +41,15 @@ async fn passes(module: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_are_objects() {
-    passes("test_objects.py").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn functions_run_on_the_cluster() {
     passes("test_executor.py").await;
+}
+
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn jobs_are_objects() {
+        passes("test_objects.py").await;
+    }
 }

@@ -3,10 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use berth_tests::launched::environment;
 use berth_tests::programs::Programs;
 use berth_tests::scratch::Scratch;
 
-pub(crate) const RELEASES: [&str; 2] = ["539a154", "9fb97b12"];
+pub(crate) const RELEASES: [&str; 3] = ["539a154", "9fb97b12", "499c9899"];
 
 pub(crate) fn here() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released")
@@ -20,7 +21,7 @@ pub(crate) fn check(release: &str, way: &[&str]) {
 /// Runs a script of `tests/released`.
 pub(crate) fn run(script: &str, fixtures: &[PathBuf], way: &[&str]) {
     let (programs, scratch) = (Programs::find().unwrap(), Scratch::new(None).unwrap());
-    let done = Command::new("python3")
+    let done = Command::new(environment("grpc").unwrap().join("bin/python"))
         .arg("-B")
         .arg(here().join(script))
         .arg(programs.berth.parent().unwrap())
@@ -50,6 +51,13 @@ fn jobs_in_a_data_directory_run_as_they_would_have() {
 fn jobs_in_a_backup_run_as_they_would_have() {
     for release in RELEASES {
         check(release, &["backup"]);
+    }
+}
+
+#[test]
+fn recorded_calls_of_released_clients_get_the_same_answers() {
+    for release in ["1d2f392"].into_iter().chain(RELEASES) {
+        run("calls.py", &[here().join(release)], &["replay"]);
     }
 }
 

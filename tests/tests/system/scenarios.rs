@@ -14,21 +14,15 @@ macro_rules! scenarios {
         $(
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn $test() {
-                holds($name).await;
+                crate::scenarios::holds($name).await;
             }
         )*
 
-        #[test]
-        fn none_is_left_out() {
-            let tested = [$($name),*];
-            let all: Vec<&str> = scenario::ALL.iter().map(|s| s.name).collect();
-            assert_eq!(all, tested);
-        }
+        pub(crate) const NAMES: &[&str] = &[$($name),*];
     };
 }
 
 scenarios! {
-    short_jobs_around_a_failover: "short-jobs-around-failover",
     jobs_end_without_a_master: "job-ends-without-master",
     an_agent_is_killed_under_its_task: "agent-killed-under-task",
     a_node_is_away_and_back: "agent-away-and-back",
@@ -43,37 +37,61 @@ scenarios! {
     the_leaders_disk_hangs: "disk-hangs",
     the_leaders_disk_is_full: "disk-full",
     the_power_is_cut: "power-cut",
-    a_backup_is_restored: "backup-and-restore",
     a_cluster_is_restored_elsewhere: "restored-elsewhere",
     a_lost_quorum_is_repaired: "quorum-lost",
     a_training_saves_at_every_reboot: "reboots",
     a_driver_is_upgraded: "driver-upgraded",
     every_master_takes_every_call: "followers",
-    masters_come_and_go: "members",
     all_masters_are_replaced: "all-masters-replaced",
-    a_gpu_fails_under_a_gang: "fatal-xid",
     a_gpu_is_left_before_it_fails: "gpu-failing-soon",
     a_gpu_vanishes: "gpu-vanished",
-    slow_ranks_are_named_under_cpu_quotas: "slow-rank",
-    slow_ranks_are_cured: "slow-rank-cured",
     a_gang_hangs: "hang",
     a_node_breaks_every_task: "bad-node",
     a_queue_gets_its_quota_back: "quota",
-    a_job_shrinks_and_grows: "elastic",
     a_disk_dies_with_its_machine: "disk-lost",
-    a_pool_grows_and_shrinks: "pool",
     a_late_task_has_a_copy: "late-task",
     programs_started_in_a_job: "steps",
     running_work_outlives_the_masters: "outage",
-    long_outage_of_the_masters: "long-outage",
     a_workflow_is_whole_whoever_is_killed: "workflow-killed",
     masters_learn: "learning",
     a_throttled_gpu_is_avoided: "throttled-gpu",
     a_replay_keeps_the_queues_limits: "replay",
     jobs_share_a_gpu_that_they_hardly_use: "sharing",
-    a_service_cuts_no_stream: "service",
     a_failing_replica_is_ejected: "failing-replica",
     a_clock_is_wrong: "wrong-clock",
+}
+
+mod smoke {
+    scenarios! {
+        short_jobs_around_a_failover: "short-jobs-around-failover",
+        a_backup_is_restored: "backup-and-restore",
+        masters_come_and_go: "members",
+        a_gpu_fails_under_a_gang: "fatal-xid",
+        a_job_shrinks_and_grows: "elastic",
+        a_pool_grows_and_shrinks: "pool",
+        a_service_cuts_no_stream: "service",
+    }
+}
+
+mod long {
+    scenarios! {
+        slow_ranks_are_cured: "slow-rank-cured",
+        outage_of_the_masters: "long-outage",
+    }
+
+    pub(super) mod cpu_quotas {
+        scenarios! {
+            slow_ranks_are_named: "slow-rank",
+        }
+    }
+}
+
+#[test]
+fn none_is_left_out() {
+    let tested = [NAMES, smoke::NAMES, long::NAMES, long::cpu_quotas::NAMES].concat();
+    for scenario in scenario::ALL {
+        assert!(tested.contains(&scenario.name), "{}", scenario.name);
+    }
 }
 
 #[test]

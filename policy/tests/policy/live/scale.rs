@@ -40,10 +40,8 @@ fn visits_per_end(nodes: u64, waiting: usize) -> u64 {
 }
 
 #[test]
-fn one_end_costs_about_the_same_on_a_hundred_times_the_cluster() {
-    let (small, large) = (visits_per_end(100, 1_000), visits_per_end(10_000, 100_000));
-    println!("{small} visits on 100 nodes, {large} on 10,000");
-    assert!(large <= 3 * small);
+fn one_end_costs_about_the_same_on_ten_times_the_cluster() {
+    assert!(visits_per_end(1_000, 10_000) <= 3 * visits_per_end(100, 1_000));
 }
 
 /// An audited planner panics otherwise.
@@ -74,5 +72,16 @@ fn a_warm_planner_makes_the_plans_of_a_fresh_one() {
             while busy.round(|_, _| {}, &mut count).is_some() {}
         }
         assert!(evictions > 0 && promises > 0, "{evictions} {promises}");
+    }
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn one_end_costs_about_the_same_on_a_hundred_times_the_cluster() {
+        let (small, large) = (visits_per_end(100, 1_000), visits_per_end(10_000, 100_000));
+        println!("{small} visits on 100 nodes, {large} on 10,000");
+        assert!(large <= 3 * small);
     }
 }

@@ -43,27 +43,31 @@ fn is_ordered(rows: &[Row]) {
     }
 }
 
-#[test]
-fn philly_by_virtual_cluster() {
-    let traces = traces();
-    let rows = queues::philly(&traces, 1).expect("the lists are sound");
-    print(&rows);
-    let (all, single) = rows
-        .split_last_chunk::<4>()
-        .map(|(rest, all)| (all, rest))
-        .expect("rows");
-    is_ordered(all);
-    for rows in single.chunks(CONTENDERS.len()) {
-        for better in rows {
-            for worse in rows {
-                let (a, b) = (better.published_jct_s, worse.published_jct_s);
-                let is_published = a.zip(b).is_some_and(|(a, b)| a * (1.0 + TIE) < b);
-                let holds = better.avg_jct_s <= worse.avg_jct_s * (1.0 + TIE);
-                let (cluster, better, worse) = (&better.cluster, better.policy, worse.policy);
-                assert!(
-                    !is_published || holds,
-                    "{cluster}: {better} is worse than {worse}"
-                );
+mod published {
+    use super::*;
+
+    #[test]
+    fn philly_by_virtual_cluster() {
+        let traces = traces();
+        let rows = queues::philly(&traces, 1).expect("the lists are sound");
+        print(&rows);
+        let (all, single) = rows
+            .split_last_chunk::<4>()
+            .map(|(rest, all)| (all, rest))
+            .expect("rows");
+        is_ordered(all);
+        for rows in single.chunks(CONTENDERS.len()) {
+            for better in rows {
+                for worse in rows {
+                    let (a, b) = (better.published_jct_s, worse.published_jct_s);
+                    let is_published = a.zip(b).is_some_and(|(a, b)| a * (1.0 + TIE) < b);
+                    let holds = better.avg_jct_s <= worse.avg_jct_s * (1.0 + TIE);
+                    let (cluster, better, worse) = (&better.cluster, better.policy, worse.policy);
+                    assert!(
+                        !is_published || holds,
+                        "{cluster}: {better} is worse than {worse}"
+                    );
+                }
             }
         }
     }

@@ -41,11 +41,6 @@ fn the_published_setting_comes_out_under_sia() {
 }
 
 #[test]
-fn the_published_setting_comes_out_under_pollux() {
-    comes_out("philly/workload-1", "pollux");
-}
-
-#[test]
 fn nobody_is_faster_than_a_job_alone() {
     let traces = traces();
     for (case, reference) in cases(&traces).expect("the reference is there") {
@@ -68,5 +63,14 @@ fn nobody_is_faster_than_a_job_alone() {
                 "{case:?} {key}: {ours} s alone, {theirs} s measured"
             );
         }
+    }
+}
+
+mod published {
+    use super::*;
+
+    #[test]
+    fn the_published_setting_comes_out_under_pollux() {
+        comes_out("philly/workload-1", "pollux");
     }
 }

@@ -48,18 +48,6 @@ fn the_same_seed_gives_the_same_events() {
     );
 }
 
-#[test]
-fn twenty_seeds_keep_every_promise() {
-    for seed in 1..=20 {
-        let report = run_seed(seed, &plain, false);
-        if let Some(violation) = report.violation {
-            let lines = report.lines.join("\n");
-            panic!("seed {seed}: {violation}\n{lines}");
-        }
-        assert!(report.healed_ms.is_some(), "seed {seed} came to its end");
-    }
-}
-
 /// Clocks a day or an hour off, one master's or all, again and again, with leaders that die in between: no job is ended by its
 /// limit, no back-off is frozen and no submission is refused for it.
 #[test]
@@ -80,22 +68,6 @@ fn wrong_clocks_break_no_promise() {
     }
 }
 
-/// One gang has a machine for each eight of its workers, the other one has one machine for all of them.
-#[test]
-fn a_thousand_tasks_keep_every_promise() {
-    let options = Options {
-        gang: 1_000,
-        jobs: 5,
-        ..Options::draw(4)
-    };
-    let report = run_options(options, &plain, false);
-    if let Some(violation) = report.violation {
-        panic!("{violation}\n{}", report.lines.join("\n"));
-    }
-    assert!(report.healed_ms.is_some(), "it came to its end");
-    assert!(report.jobs.spawned >= 2_000, "{:?}", report.jobs);
-}
-
 #[test]
 fn steps_run_to_their_end_through_broken_connections() {
     let reports = [22, 30, 38].map(|seed| run_seed(seed, &plain, false));
@@ -103,4 +75,36 @@ fn steps_run_to_their_end_through_broken_connections() {
         assert_eq!(report.violation, None, "seed {}", report.seed);
     }
     assert!(reports.iter().any(|report| report.jobs.resumed_steps > 0));
+}
+
+mod full_size {
+    use super::*;
+
+    /// One gang has a machine for each eight of its workers, the other one has one machine for all of them.
+    #[test]
+    fn a_thousand_tasks_keep_every_promise() {
+        let options = Options {
+            gang: 1_000,
+            jobs: 5,
+            ..Options::draw(4)
+        };
+        let report = run_options(options, &plain, false);
+        if let Some(violation) = report.violation {
+            panic!("{violation}\n{}", report.lines.join("\n"));
+        }
+        assert!(report.healed_ms.is_some(), "it came to its end");
+        assert!(report.jobs.spawned >= 2_000, "{:?}", report.jobs);
+    }
+
+    #[test]
+    fn twenty_seeds_keep_every_promise() {
+        for seed in 1..=20 {
+            let report = run_seed(seed, &plain, false);
+            if let Some(violation) = report.violation {
+                let lines = report.lines.join("\n");
+                panic!("seed {seed}: {violation}\n{lines}");
+            }
+            assert!(report.healed_ms.is_some(), "seed {seed} came to its end");
+        }
+    }
 }

@@ -40,17 +40,6 @@ async fn commands_and_their_files_are_as_at_the_prompt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uploads_are_what_git_has() {
-    let cluster = small().await;
-    let script = r#"mkdir -p code/cache; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
-        echo '!cache/vocab' > .berthignore; touch kept.cfg local.cfg cache/vocab cache/big; git add -f kept.cfg
-        export XDG_CONFIG_HOME=$PWD/../config; mkdir -p ../config/git; echo token > ../config/git/ignore; touch token
-        job job.toml 'command = "echo has $(find * -type f | sort)"' 'upload = "."'; berth submit job.toml --logs"#;
-    let parts = ["has cache/vocab job.toml kept.cfg\n"];
-    prints(&cluster, script, &parts).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn results_from_before_a_move_are_fetched_too() {
     let cluster = small().await;
     let script = r#"mkdir code; cd code
@@ -141,29 +130,6 @@ async fn a_long_queue_shows_what_starts_next() {
         for n in $(seq 105); do berth submit all.toml --set name=j$n > /dev/null; done; berth jobs"#;
     let table = prints(&cluster, script, &[" j1 ", " j2 ", " j3 "]).await;
     assert!(!table.contains(" j105 "), "{table}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn time_limits_are_changed_and_a_signal_is_no_end() {
-    let cluster = small().await;
-    let script = r#"berth queue set brief --time-limit 1h --max-priority 3
-        job q.toml 'command = "sleep 600"' 'queue = "brief"'
-        berth submit q.toml --set time_limit=2h || true; berth submit q.toml --set priority=4 || true
-        berth submit q.toml; till 'is 1 running'; berth time-limit 1 +1m; berth time-limit 1 1ms || berth time-limit 1 1ms --yes; till 'is 1 timed_out'; berth job 1
-        echo '[ ! -f saved ] || exec cat saved; until grep -q pending $BERTH_TASK_DIR/stderr.log; do sleep 0.1; done
-            trap "echo second part > saved; exit 0" USR1; while :; do sleep 0.1; done' > train
-        job s.toml 'command = ["sh", "train"]' 'time_limit = "1h"' 'signal = "USR1@3597s"' 'restart.after_time_limit = true' \
-            'checkpoint.watch = "saved"'
-        berth submit s.toml --logs"#;
-    let parts = [
-        "at most 1h",
-        "at most 3",
-        "61m",
-        "would end at once",
-        "time limit was reached",
-        "second part",
-    ];
-    prints(&cluster, script, &parts).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -404,4 +370,42 @@ async fn reservations_take_nodes_that_will_be_free_or_name_the_jobs_there() {
     ];
     let text = prints(&cluster, script, &parts).await;
     assert_eq!(text.matches("overlaps").count(), 3, "{text}");
+}
+
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn uploads_are_what_git_has() {
+        let cluster = small().await;
+        let script = r#"mkdir -p code/cache; cd code; git init -q .; printf '*.cfg\ncache/\n' > .gitignore
+        echo '!cache/vocab' > .berthignore; touch kept.cfg local.cfg cache/vocab cache/big; git add -f kept.cfg
+        export XDG_CONFIG_HOME=$PWD/../config; mkdir -p ../config/git; echo token > ../config/git/ignore; touch token
+        job job.toml 'command = "echo has $(find * -type f | sort)"' 'upload = "."'; berth submit job.toml --logs"#;
+        let parts = ["has cache/vocab job.toml kept.cfg\n"];
+        prints(&cluster, script, &parts).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn time_limits_are_changed_and_a_signal_is_no_end() {
+        let cluster = small().await;
+        let script = r#"berth queue set brief --time-limit 1h --max-priority 3
+        job q.toml 'command = "sleep 600"' 'queue = "brief"'
+        berth submit q.toml --set time_limit=2h || true; berth submit q.toml --set priority=4 || true
+        berth submit q.toml; till 'is 1 running'; berth time-limit 1 +1m; berth time-limit 1 1ms || berth time-limit 1 1ms --yes; till 'is 1 timed_out'; berth job 1
+        echo '[ ! -f saved ] || exec cat saved; until grep -q pending $BERTH_TASK_DIR/stderr.log; do sleep 0.1; done
+            trap "echo second part > saved; exit 0" USR1; while :; do sleep 0.1; done' > train
+        job s.toml 'command = ["sh", "train"]' 'time_limit = "1h"' 'signal = "USR1@3597s"' 'restart.after_time_limit = true' \
+            'checkpoint.watch = "saved"'
+        berth submit s.toml --logs"#;
+        let parts = [
+            "at most 1h",
+            "at most 3",
+            "61m",
+            "would end at once",
+            "time limit was reached",
+            "second part",
+        ];
+        prints(&cluster, script, &parts).await;
+    }
 }

@@ -10,115 +10,6 @@ use berth_tests::wait;
 use super::{SOON, fails, job_file, json, ok, small, submit};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn arrays_are_looked_at_and_changed_by_their_elements() {
-    let cluster = small().await;
-    let text = "name = \"sweep\"\narray = \"1-6%2\"\ncpus = 0.1\n\
-        command = \"echo index $BERTH_ARRAY_INDEX lr $LR; test $BERTH_ARRAY_INDEX != 2; exec sleep 600\"\n";
-    let text = text.replace(
-        "test $BERTH_ARRAY_INDEX != 2;",
-        "test $BERTH_ARRAY_INDEX != 2 || exit 5;",
-    ) + "[restart]\nmax_restarts = 0\n";
-    let id = submit(&cluster, "sweep.toml", &text).await;
-    let element = |index: u32| format!("{id}_{index}");
-    wait::until(
-        "element 2 has failed, and 3 has its place",
-        SOON,
-        async || {
-            let job = cluster.berth(&["job", &element(3), "-o", "json"]).await;
-            let text = job.map_err(|e| e.to_string())?.out;
-            text.contains("\"running\"").then_some(()).ok_or(text)
-        },
-    )
-    .await
-    .unwrap();
-    let jobs = ok(&cluster, &["jobs"]).await;
-    assert_eq!(jobs.lines().count(), 2, "one line for the array: {jobs}");
-    assert_eq!(
-        json(&cluster, &["job", &element(2)]).await["outcome"]["exit_code"],
-        5
-    );
-    assert_eq!(ok(&cluster, &["logs", &element(2)]).await, "index 2 lr\n");
-    ok(&cluster, &["limit", &id, "3"]).await;
-    ok(&cluster, &["cancel", &format!("{id}_[1,3-5]")]).await;
-    wait::until("the last one runs", SOON, async || {
-        let why = cluster.berth(&["job", &element(6), "-o", "json"]).await;
-        let text = why.map_err(|e| e.to_string())?.out;
-        text.contains("\"running\"").then_some(()).ok_or(text)
-    })
-    .await
-    .unwrap();
-    fails(
-        &cluster,
-        &["logs", &element(9)],
-        3,
-        &["has no element 9", "1-6"],
-    )
-    .await;
-    ok(&cluster, &["cancel", &id]).await;
-    let id = id.parse().unwrap();
-    let client = cluster.client().unwrap();
-    let (job, _) = client
-        .wait(id, "is over", SOON, |job| job.ended_ms.is_some())
-        .await
-        .unwrap();
-    assert_eq!(
-        job.state(),
-        JobState::Failed,
-        "one element has failed: {}",
-        job.reason_text
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_of_one_file_come_one_after_the_other() {
-    let cluster = small().await;
-    let text = r#"
-cpus = 0.1
-[jobs.train]
-command = "cat prepared > trained"
-after = ["prepare"]
-[jobs.prepare]
-command = "sleep 0.3; echo data > prepared"
-[jobs.report]
-command = "cat trained"
-after = ["train"]
-[jobs.alarm]
-command = "true"
-after = ["train:failed"]
-if_unmet = "hold"
-"#;
-    let file = job_file(cluster.dir(), "pipeline.toml", text);
-    // Where it is submitted is where its jobs work.
-    let ids = ok(&cluster, &["submit", &file, "--parsable"]).await;
-    assert_eq!(ids.lines().count(), 4, "{ids}");
-    let client = cluster.client().unwrap();
-    let report = json(&cluster, &["job", "report"]).await["id"].clone();
-    let report = report.as_str().unwrap().parse().unwrap();
-    client
-        .wait_state(report, JobState::Completed, SOON)
-        .await
-        .unwrap();
-    let report = json(&cluster, &["job", "report"]).await;
-    assert_eq!(report["state"], "completed", "{report}");
-    assert_eq!(ok(&cluster, &["logs", "report"]).await, "data\n");
-    let why = ok(&cluster, &["why", "alarm"]).await;
-    assert!(why.contains("depends on its failure"), "{why}");
-    let workflow = ok(&cluster, &["workflow", "report"]).await;
-    for name in ["prepare", "train", "report", "alarm"] {
-        assert!(workflow.contains(name), "{workflow}");
-    }
-    let alarm = json(&cluster, &["job", "alarm"]).await["id"]
-        .as_str()
-        .unwrap()
-        .to_owned();
-    ok(&cluster, &["release", &alarm]).await;
-    client
-        .wait_state(alarm.parse().unwrap(), JobState::Completed, SOON)
-        .await
-        .unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_code_of_a_file_is_that_of_the_jobs_that_were_needed() {
     let cluster = small().await;
     let text = "command = 'true'\ncpus = 0.1\nrestart.max_restarts = 0\n[jobs.train]\narray = '0-1'\n\
@@ -190,5 +81,118 @@ async fn a_script_waits_for_a_worker_whose_node_is_late() {
     for _ in 0..2 {
         let ran = cluster.berth(&["submit", "--logs", &file]).await.unwrap();
         assert_eq!(ran.out, "here\nhere\n", "{ran:?}");
+    }
+}
+
+mod smoke {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn arrays_are_looked_at_and_changed_by_their_elements() {
+        let cluster = small().await;
+        let text = "name = \"sweep\"\narray = \"1-6%2\"\ncpus = 0.1\n\
+        command = \"echo index $BERTH_ARRAY_INDEX lr $LR; test $BERTH_ARRAY_INDEX != 2; exec sleep 600\"\n";
+        let text = text.replace(
+            "test $BERTH_ARRAY_INDEX != 2;",
+            "test $BERTH_ARRAY_INDEX != 2 || exit 5;",
+        ) + "[restart]\nmax_restarts = 0\n";
+        let id = submit(&cluster, "sweep.toml", &text).await;
+        let element = |index: u32| format!("{id}_{index}");
+        wait::until(
+            "element 2 has failed, and 3 has its place",
+            SOON,
+            async || {
+                let job = cluster.berth(&["job", &element(3), "-o", "json"]).await;
+                let text = job.map_err(|e| e.to_string())?.out;
+                text.contains("\"running\"").then_some(()).ok_or(text)
+            },
+        )
+        .await
+        .unwrap();
+        let jobs = ok(&cluster, &["jobs"]).await;
+        assert_eq!(jobs.lines().count(), 2, "one line for the array: {jobs}");
+        assert_eq!(
+            json(&cluster, &["job", &element(2)]).await["outcome"]["exit_code"],
+            5
+        );
+        assert_eq!(ok(&cluster, &["logs", &element(2)]).await, "index 2 lr\n");
+        ok(&cluster, &["limit", &id, "3"]).await;
+        ok(&cluster, &["cancel", &format!("{id}_[1,3-5]")]).await;
+        wait::until("the last one runs", SOON, async || {
+            let why = cluster.berth(&["job", &element(6), "-o", "json"]).await;
+            let text = why.map_err(|e| e.to_string())?.out;
+            text.contains("\"running\"").then_some(()).ok_or(text)
+        })
+        .await
+        .unwrap();
+        fails(
+            &cluster,
+            &["logs", &element(9)],
+            3,
+            &["has no element 9", "1-6"],
+        )
+        .await;
+        ok(&cluster, &["cancel", &id]).await;
+        let id = id.parse().unwrap();
+        let client = cluster.client().unwrap();
+        let (job, _) = client
+            .wait(id, "is over", SOON, |job| job.ended_ms.is_some())
+            .await
+            .unwrap();
+        assert_eq!(
+            job.state(),
+            JobState::Failed,
+            "one element has failed: {}",
+            job.reason_text
+        );
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn jobs_of_one_file_come_one_after_the_other() {
+        let cluster = small().await;
+        let text = r#"
+cpus = 0.1
+[jobs.train]
+command = "cat prepared > trained"
+after = ["prepare"]
+[jobs.prepare]
+command = "sleep 0.3; echo data > prepared"
+[jobs.report]
+command = "cat trained"
+after = ["train"]
+[jobs.alarm]
+command = "true"
+after = ["train:failed"]
+if_unmet = "hold"
+"#;
+        let file = job_file(cluster.dir(), "pipeline.toml", text);
+        // Where it is submitted is where its jobs work.
+        let ids = ok(&cluster, &["submit", &file, "--parsable"]).await;
+        assert_eq!(ids.lines().count(), 4, "{ids}");
+        let client = cluster.client().unwrap();
+        let report = json(&cluster, &["job", "report"]).await["id"].clone();
+        let report = report.as_str().unwrap().parse().unwrap();
+        client
+            .wait_state(report, JobState::Completed, SOON)
+            .await
+            .unwrap();
+        let report = json(&cluster, &["job", "report"]).await;
+        assert_eq!(report["state"], "completed", "{report}");
+        assert_eq!(ok(&cluster, &["logs", "report"]).await, "data\n");
+        let why = ok(&cluster, &["why", "alarm"]).await;
+        assert!(why.contains("depends on its failure"), "{why}");
+        let workflow = ok(&cluster, &["workflow", "report"]).await;
+        for name in ["prepare", "train", "report", "alarm"] {
+            assert!(workflow.contains(name), "{workflow}");
+        }
+        let alarm = json(&cluster, &["job", "alarm"]).await["id"]
+            .as_str()
+            .unwrap()
+            .to_owned();
+        ok(&cluster, &["release", &alarm]).await;
+        client
+            .wait_state(alarm.parse().unwrap(), JobState::Completed, SOON)
+            .await
+            .unwrap();
     }
 }

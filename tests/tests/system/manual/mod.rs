@@ -19,7 +19,7 @@ use shell::Shell;
 /// The pages that are run, with a test for each.
 macro_rules! pages_that_run {
     ($($test:ident: $path:literal,)*) => {
-        const RUN: &[&str] = &[$($path),*];
+        const RUN: &[&str] = &["README.md", $($path),*];
         $(#[test]
         fn $test() {
             follow(&Page::read($path));
@@ -28,7 +28,6 @@ macro_rules! pages_that_run {
 }
 
 pages_that_run! {
-    the_readme_runs: "README.md",
     the_page_on_installing_runs: "docs/start/install.md",
     the_first_jobs_run: "docs/start/first-jobs.md",
     the_first_cluster_runs: "docs/start/first-cluster.md",
@@ -147,33 +146,42 @@ fn assert_accepts(check: &mut Command, page: &Page, block: &Block) {
     assert!(output.status.success(), "{path}:{}: {said}", block.line);
 }
 
-#[test]
-fn every_link_to_a_heading_arrives() {
-    let mut dead = Vec::new();
-    for page in page::all() {
-        for link in page.links.iter().filter(|link| !link.contains("://")) {
-            let Some((file, heading)) = link.split_once('#') else {
-                continue;
-            };
-            let target = match file {
-                "" => page.path.clone(),
-                file => page.path.with_file_name(file),
-            };
-            if !Page::read(target).anchors.iter().any(|a| a == heading) {
-                dead.push(format!("{}: {link}", page.path.display()));
+mod smoke {
+    use super::*;
+
+    #[test]
+    fn the_readme_runs() {
+        follow(&Page::read("README.md"));
+    }
+
+    #[test]
+    fn every_link_to_a_heading_arrives() {
+        let mut dead = Vec::new();
+        for page in page::all() {
+            for link in page.links.iter().filter(|link| !link.contains("://")) {
+                let Some((file, heading)) = link.split_once('#') else {
+                    continue;
+                };
+                let target = match file {
+                    "" => page.path.clone(),
+                    file => page.path.with_file_name(file),
+                };
+                if !Page::read(target).anchors.iter().any(|a| a == heading) {
+                    dead.push(format!("{}: {link}", page.path.display()));
+                }
             }
         }
+        assert!(dead.is_empty(), "no such headings: {dead:#?}");
     }
-    assert!(dead.is_empty(), "no such headings: {dead:#?}");
-}
 
-#[test]
-fn the_index_names_every_page() {
-    let index = Page::read("docs/README.md");
-    for page in page::all().iter().filter(|page| page.path != index.path) {
-        if let Ok(path) = page.path.strip_prefix("docs") {
-            let is_named = index.links.iter().any(|link| Path::new(link) == path);
-            assert!(is_named, "docs/README.md lacks {}", path.display());
+    #[test]
+    fn the_index_names_every_page() {
+        let index = Page::read("docs/README.md");
+        for page in page::all().iter().filter(|page| page.path != index.path) {
+            if let Ok(path) = page.path.strip_prefix("docs") {
+                let is_named = index.links.iter().any(|link| Path::new(link) == path);
+                assert!(is_named, "docs/README.md lacks {}", path.display());
+            }
         }
     }
 }

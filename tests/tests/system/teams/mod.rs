@@ -112,49 +112,6 @@ teams.'a.b c' = { parent = 'research', members = ['*'], overrides.ada.user_limit
 default_teams.ada = 'a.b c'";
 
 #[tokio::test]
-async fn a_file_is_applied_whole_or_not_at_all_and_deletes_only_with_prune() {
-    let site = Site::start(true, None).await;
-    site.write("site.toml", SITE);
-    site.fails(
-        "berth config diff site.toml",
-        "status: 1\n+ default_teams.ada",
-    )
-    .await;
-    site.fails("ada config apply site.toml", "status: 77").await;
-    site.ok("berth config apply site.toml; berth config diff site.toml --prune")
-        .await;
-    let exported = site.ok("ada config export").await;
-    for script in [
-        "berth config export | berth config apply --prune -",
-        "berth config apply /dev/null",
-    ] {
-        assert_eq!(site.ok(script).await, "no changes");
-    }
-    site.fails("berth config apply /dev/null --prune", "the file is empty")
-        .await;
-    site.ok("ada submit job.toml").await;
-    site.write("other.toml", "[queues.new]\n[teams.new]");
-    site.fails("berth config apply other.toml --prune", "a.b c")
-        .await;
-    site.fails("berth team delete research", "still named by")
-        .await;
-    assert_eq!(site.ok("berth config export").await, exported);
-
-    site.ok("seq 8 | xargs -P8 -n1 berth team set research --add-members")
-        .await;
-    let teams = site.json("berth teams").await;
-    assert_eq!(
-        teams["teams"][0]["settings"]["members"]
-            .as_array()
-            .unwrap()
-            .len(),
-        8
-    );
-    let said = site.ok("berth qos set high --limit gpus:x9=1 2>&1").await;
-    assert!(said.contains("no node has the GPU model `x9`"), "{said}");
-}
-
-#[tokio::test]
 async fn holds_and_priorities_of_admins_are_not_for_owners() {
     let site = Site::start(true, None).await;
     site.ok("berth queue set default --admins-raise --state paused")
@@ -305,62 +262,109 @@ async fn teams_and_usage_survive_a_restart_and_a_restore() {
     }
 }
 
-#[tokio::test]
-async fn pods_need_a_team_for_their_namespace_and_pass_the_hook() {
-    let site = Site::start(false, Some("5s")).await;
-    let pod = PodRef {
-        name: "p".into(),
-        uid: "u".into(),
-        selector: 1,
-        ..PodRef::default()
-    };
-    let mut spec = Pods {
-        cluster: "k".into(),
-        namespace: "ml".into(),
-        members: vec![pod],
-        ..Pods::default()
+mod smoke {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_is_applied_whole_or_not_at_all_and_deletes_only_with_prune() {
+        let site = Site::start(true, None).await;
+        site.write("site.toml", SITE);
+        site.fails(
+            "berth config diff site.toml",
+            "status: 1\n+ default_teams.ada",
+        )
+        .await;
+        site.fails("ada config apply site.toml", "status: 77").await;
+        site.ok("berth config apply site.toml; berth config diff site.toml --prune")
+            .await;
+        let exported = site.ok("ada config export").await;
+        for script in [
+            "berth config export | berth config apply --prune -",
+            "berth config apply /dev/null",
+        ] {
+            assert_eq!(site.ok(script).await, "no changes");
+        }
+        site.fails("berth config apply /dev/null --prune", "the file is empty")
+            .await;
+        site.ok("ada submit job.toml").await;
+        site.write("other.toml", "[queues.new]\n[teams.new]");
+        site.fails("berth config apply other.toml --prune", "a.b c")
+            .await;
+        site.fails("berth team delete research", "still named by")
+            .await;
+        assert_eq!(site.ok("berth config export").await, exported);
+
+        site.ok("seq 8 | xargs -P8 -n1 berth team set research --add-members")
+            .await;
+        let teams = site.json("berth teams").await;
+        assert_eq!(
+            teams["teams"][0]["settings"]["members"]
+                .as_array()
+                .unwrap()
+                .len(),
+            8
+        );
+        let said = site.ok("berth qos set high --limit gpus:x9=1 2>&1").await;
+        assert!(said.contains("no node has the GPU model `x9`"), "{said}");
     }
-    .into_job();
-    spec.name = "p".into();
-    spec.groups.push(GroupSpec {
-        command: vec!["pod".into()],
-        ..GroupSpec::default()
-    });
-    let mut pods = PodsClient::new(site.0.client().unwrap().channel(0));
-    let kubelet = Kubelet {
-        cluster: "k".into(),
-        millicpu: 4_000,
-        mem_bytes: 1 << 30,
-        selectors: vec![1],
-        ..Kubelet::default()
-    };
-    let report = PodReport {
-        kubelets: vec![("n1".into(), Some(kubelet))],
-        ..PodReport::default()
-    };
-    pods.report(v1::PodReport::from(&report)).await.unwrap();
-    let mut submit = async || {
-        pods.submit(v1::SubmitRequest {
-            key: client::key(),
-            ..v1::SubmitRequest::new(0, &spec)
-        })
-        .await
-    };
-    site.hook(r#"echo '{"comment": "seen"}'"#);
-    site.ok("berth team set vision --members ada").await;
-    let refusal = submit().await.unwrap_err();
-    assert!(
-        ["kube:ml", "team"]
-            .iter()
-            .all(|word| refusal.message().contains(word)),
-        "{refusal}"
-    );
-    site.ok("berth team set vision --add-members kube:ml").await;
-    submit().await.unwrap();
-    site.until("berth job 1 | grep 'state: *starting'").await;
-    let booking = site.json("berth job 1").await["spec"]["booking"].take();
-    assert_eq!(
-        [&booking["account"], &booking["comment"]],
-        ["vision", "seen"]
-    );
+
+    #[tokio::test]
+    async fn pods_need_a_team_for_their_namespace_and_pass_the_hook() {
+        let site = Site::start(false, Some("5s")).await;
+        let pod = PodRef {
+            name: "p".into(),
+            uid: "u".into(),
+            selector: 1,
+            ..PodRef::default()
+        };
+        let mut spec = Pods {
+            cluster: "k".into(),
+            namespace: "ml".into(),
+            members: vec![pod],
+            ..Pods::default()
+        }
+        .into_job();
+        spec.name = "p".into();
+        spec.groups.push(GroupSpec {
+            command: vec!["pod".into()],
+            ..GroupSpec::default()
+        });
+        let mut pods = PodsClient::new(site.0.client().unwrap().channel(0));
+        let kubelet = Kubelet {
+            cluster: "k".into(),
+            millicpu: 4_000,
+            mem_bytes: 1 << 30,
+            selectors: vec![1],
+            ..Kubelet::default()
+        };
+        let report = PodReport {
+            kubelets: vec![("n1".into(), Some(kubelet))],
+            ..PodReport::default()
+        };
+        pods.report(v1::PodReport::from(&report)).await.unwrap();
+        let mut submit = async || {
+            pods.submit(v1::SubmitRequest {
+                key: client::key(),
+                ..v1::SubmitRequest::new(0, &spec)
+            })
+            .await
+        };
+        site.hook(r#"echo '{"comment": "seen"}'"#);
+        site.ok("berth team set vision --members ada").await;
+        let refusal = submit().await.unwrap_err();
+        assert!(
+            ["kube:ml", "team"]
+                .iter()
+                .all(|word| refusal.message().contains(word)),
+            "{refusal}"
+        );
+        site.ok("berth team set vision --add-members kube:ml").await;
+        submit().await.unwrap();
+        site.until("berth job 1 | grep 'state: *starting'").await;
+        let booking = site.json("berth job 1").await["spec"]["booking"].take();
+        assert_eq!(
+            [&booking["account"], &booking["comment"]],
+            ["vision", "seen"]
+        );
+    }
 }

@@ -9,15 +9,6 @@ use super::lab::{Queue, cluster, job, outcome, setting, with};
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-#[test]
-fn masters_use_the_weights_that_are_fitted() {
-    assert_eq!(
-        readings::fit::fit(&mut |_| {}),
-        FITTED,
-        "`berth-sim forecast fit` prints them"
-    );
-}
-
 /// Three jobs for 100 days on four nodes, whose GPUs break far more often than real ones.
 fn run(readings: Readings) -> Outcome {
     let jobs = (0..3).map(|number| {
@@ -44,22 +35,35 @@ fn run(readings: Readings) -> Outcome {
     outcome(&setting, &mut Queue).expect("it comes to its end")
 }
 
-#[test]
-fn who_heeds_forecasts_does_less_work_twice() {
-    let (heeded, unheeded) = (run(Readings::Enforced), run(Readings::Unheeded));
-    assert_eq!(unheeded.warnings.given, []);
-    assert_eq!(heeded.unfinished, 0);
-    let score = heeded.warnings.of_failures(32, heeded.end_ms);
-    assert!(score.troubles > 20, "{score:?}");
-    assert!(
-        score.foreseen > 0 && score.foreseen < score.troubles,
-        "{score:?}"
-    );
-    assert!(
-        heeded.ledger()[TimeClass::Rework] < unheeded.ledger()[TimeClass::Rework],
-        "{} instead of {}",
-        heeded.ledger()[TimeClass::Rework],
-        unheeded.ledger()[TimeClass::Rework]
-    );
-    assert_eq!(run(Readings::Enforced), heeded, "the same again");
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn masters_use_the_weights_that_are_fitted() {
+        assert_eq!(
+            readings::fit::fit(&mut |_| {}),
+            FITTED,
+            "`berth-sim forecast fit` prints them"
+        );
+    }
+
+    #[test]
+    fn who_heeds_forecasts_does_less_work_twice() {
+        let (heeded, unheeded) = (run(Readings::Enforced), run(Readings::Unheeded));
+        assert_eq!(unheeded.warnings.given, []);
+        assert_eq!(heeded.unfinished, 0);
+        let score = heeded.warnings.of_failures(32, heeded.end_ms);
+        assert!(score.troubles > 20, "{score:?}");
+        assert!(
+            score.foreseen > 0 && score.foreseen < score.troubles,
+            "{score:?}"
+        );
+        assert!(
+            heeded.ledger()[TimeClass::Rework] < unheeded.ledger()[TimeClass::Rework],
+            "{} instead of {}",
+            heeded.ledger()[TimeClass::Rework],
+            unheeded.ledger()[TimeClass::Rework]
+        );
+        assert_eq!(run(Readings::Enforced), heeded, "the same again");
+    }
 }

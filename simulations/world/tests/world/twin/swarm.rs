@@ -175,32 +175,6 @@ fn faults(rng: &mut ChaCha8Rng) -> Faults {
 }
 
 #[test]
-fn whatever_a_policy_does_every_promise_holds() {
-    let (mut evictions, mut lost, mut idle) = (0, 0, 0);
-    for seed in 0..150 {
-        let setting = drawn(seed);
-        let outcome = outcome(&setting, &mut Whim { left: 300 })
-            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        let drawn_held: u64 = (outcome.timeline.iter())
-            .map(|span| u64::from(span.milligpu) * (span.end_ms - span.start_ms))
-            .sum();
-        assert_eq!(drawn_held, outcome.ledger().held(), "seed {seed}");
-        for job in &outcome.jobs {
-            let order = [Some(job.submit_ms), job.first_start_ms, job.end_ms];
-            let order: Vec<u64> = order.into_iter().flatten().collect();
-            assert!(order.is_sorted(), "seed {seed}, job {}: {order:?}", job.key);
-        }
-        evictions += outcome.evictions;
-        lost += outcome.ledger()[TimeClass::Rework];
-        idle += outcome.ledger()[TimeClass::Idle];
-        if seed + 1 >= berth_testkit::seeds(40, 150) && evictions > 500 && lost > 0 && idle > 0 {
-            return;
-        }
-    }
-    panic!("the test tests little: {evictions} evictions, {lost} lost, {idle} idle");
-}
-
-#[test]
 fn the_same_seed_gives_the_same_run_whatever_goes_wrong() {
     for seed in 0..8 {
         let setting = drawn(seed);
@@ -208,5 +182,36 @@ fn the_same_seed_gives_the_same_run_whatever_goes_wrong() {
         let (first, second) = (run(), run());
         assert_eq!(first, second, "seed {seed}");
         assert_eq!(format!("{first:?}"), format!("{second:?}"), "seed {seed}");
+    }
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn whatever_a_policy_does_every_promise_holds() {
+        let (mut evictions, mut lost, mut idle) = (0, 0, 0);
+        for seed in 0..150 {
+            let setting = drawn(seed);
+            let outcome = outcome(&setting, &mut Whim { left: 300 })
+                .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            let drawn_held: u64 = (outcome.timeline.iter())
+                .map(|span| u64::from(span.milligpu) * (span.end_ms - span.start_ms))
+                .sum();
+            assert_eq!(drawn_held, outcome.ledger().held(), "seed {seed}");
+            for job in &outcome.jobs {
+                let order = [Some(job.submit_ms), job.first_start_ms, job.end_ms];
+                let order: Vec<u64> = order.into_iter().flatten().collect();
+                assert!(order.is_sorted(), "seed {seed}, job {}: {order:?}", job.key);
+            }
+            evictions += outcome.evictions;
+            lost += outcome.ledger()[TimeClass::Rework];
+            idle += outcome.ledger()[TimeClass::Idle];
+            if seed + 1 >= berth_testkit::seeds(40, 150) && evictions > 500 && lost > 0 && idle > 0
+            {
+                return;
+            }
+        }
+        panic!("the test tests little: {evictions} evictions, {lost} lost, {idle} idle");
     }
 }

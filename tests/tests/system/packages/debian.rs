@@ -256,12 +256,24 @@ fn people(is_wanted: impl Fn(&str) -> bool) {
         .args(modules));
 }
 
-#[test]
-fn people_share_an_installed_cluster_in_namespaces() {
-    people(|module| module != "test_launchers");
+mod namespaces {
+    use super::*;
+
+    #[test]
+    fn people_share_an_installed_cluster() {
+        people(|module| module != "test_launchers");
+    }
 }
 
-#[test]
-fn people_launch_on_hosts_of_their_own_in_namespaces() {
-    people(|module| module == "test_launchers");
+mod long {
+    use super::*;
+
+    mod namespaces {
+        use super::*;
+
+        #[test]
+        fn people_launch_on_hosts_of_their_own() {
+            people(|module| module == "test_launchers");
+        }
+    }
 }

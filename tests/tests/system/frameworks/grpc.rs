@@ -24,7 +24,7 @@ fn writer(job: &Job) -> Option<&String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_workflow_with_torchrun_is_scaled_and_loses_a_node() {
-    let environment = launched::environment("training").unwrap();
+    let environment = launched::isolated_environment("training").unwrap();
     let mut cluster = launched::cluster_that_loses_nodes().await.unwrap();
     let client = cluster.client().unwrap();
     let (sources, folder) = (

@@ -1,7 +1,7 @@
 //! A single worker trains as a workstation does, and resumes only from its own checkpoints. The tests are in `tests/training`.
 
 fn passes(test: &str) {
-    super::resizing::passes_in("training", "training", test);
+    super::unittest("training", "training", test);
 }
 
 #[test]

@@ -94,42 +94,46 @@ fn a_python_wheel() {
     a_job_runs(&home.join("bin"), dir.path());
 }
 
-#[test]
-fn cargo_install_from_git() {
-    let dir = tempfile::tempdir().unwrap();
-    // What is being worked on, committed or not.
-    let source = dir.path().join("source");
-    let files = run(Command::new("git").current_dir(repository()).args([
-        "ls-files",
-        "--cached",
-        "--others",
-        "--exclude-standard",
-    ]));
-    for file in String::from_utf8(files.stdout).unwrap().lines() {
-        let (from, to) = (repository().join(file), source.join(file));
-        if from.is_file() {
-            std::fs::create_dir_all(to.parent().unwrap()).unwrap();
-            std::fs::copy(from, to).unwrap();
+mod from_git {
+    use super::*;
+
+    #[test]
+    fn cargo_install_from_git() {
+        let dir = tempfile::tempdir().unwrap();
+        // What is being worked on, committed or not.
+        let source = dir.path().join("source");
+        let files = run(Command::new("git").current_dir(repository()).args([
+            "ls-files",
+            "--cached",
+            "--others",
+            "--exclude-standard",
+        ]));
+        for file in String::from_utf8(files.stdout).unwrap().lines() {
+            let (from, to) = (repository().join(file), source.join(file));
+            if from.is_file() {
+                std::fs::create_dir_all(to.parent().unwrap()).unwrap();
+                std::fs::copy(from, to).unwrap();
+            }
         }
+        let git = |args: &[&str]| {
+            run(Command::new("git")
+                .current_dir(&source)
+                .args(["-c", "user.name=test", "-c", "user.email=test@localhost"])
+                .args(args));
+        };
+        git(&["init", "--quiet"]);
+        git(&["add", "--all"]);
+        git(&["commit", "--quiet", "--message", "What is here"]);
+        let root = dir.path().join("root");
+        run(Command::new("cargo")
+            .current_dir(dir.path())
+            // Not where the tests' own programs lie: cargo takes those that it installs away. Kept, so that the next time is short.
+            .env("CARGO_TARGET_DIR", built().with_file_name("installed"))
+            .args(["install", "--locked", "--profile", "quick", "--root"])
+            .arg(&root)
+            .arg("--git")
+            .arg(format!("file://{}", source.display()))
+            .args(["berth-cli", "berth-scheduler", "berth-agent"]));
+        a_job_runs(&root.join("bin"), dir.path());
     }
-    let git = |args: &[&str]| {
-        run(Command::new("git")
-            .current_dir(&source)
-            .args(["-c", "user.name=test", "-c", "user.email=test@localhost"])
-            .args(args));
-    };
-    git(&["init", "--quiet"]);
-    git(&["add", "--all"]);
-    git(&["commit", "--quiet", "--message", "What is here"]);
-    let root = dir.path().join("root");
-    run(Command::new("cargo")
-        .current_dir(dir.path())
-        // Not where the tests' own programs lie: cargo takes those that it installs away. Kept, so that the next time is short.
-        .env("CARGO_TARGET_DIR", built().with_file_name("installed"))
-        .args(["install", "--locked", "--profile", "quick", "--root"])
-        .arg(&root)
-        .arg("--git")
-        .arg(format!("file://{}", source.display()))
-        .args(["berth-cli", "berth-scheduler", "berth-agent"]));
-    a_job_runs(&root.join("bin"), dir.path());
 }

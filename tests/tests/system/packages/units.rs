@@ -106,22 +106,26 @@ fn a_master_may_read_the_key_that_was_made_as_root() {
     assert_eq!(found(&tls.join("admin")), (0, 0, 0o700));
 }
 
-#[test]
-fn work_survives_gateway_restarts_and_ten_reboots_in_a_control_group() {
-    let files = tempfile::tempdir().unwrap();
-    for krate in ["berth-agent", "berth-scheduler", "berth-cli"] {
-        package(krate, files.path());
-    }
-    let python = files.path().join("python");
-    std::fs::create_dir(&python).unwrap();
-    let sdk = repository().join("sdk/python/berth");
-    run(Command::new("cp").arg("-r").arg(sdk).arg(python));
-    let scripts = repository().join("tests/systemd");
-    for (script, verdict) in [("gateway", "no call failed"), ("reboots", "none twice")] {
-        let mut machine = Command::new(scripts.join("machine"));
-        let said = machine.arg(files.path()).arg(scripts.join(script));
-        let said = said.output().unwrap();
-        let told = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned();
-        assert!(said.status.success() && told.contains(verdict), "{told}");
+mod cgroup_v2 {
+    use super::*;
+
+    #[test]
+    fn work_survives_gateway_restarts_and_ten_reboots() {
+        let files = tempfile::tempdir().unwrap();
+        for krate in ["berth-agent", "berth-scheduler", "berth-cli"] {
+            package(krate, files.path());
+        }
+        let python = files.path().join("python");
+        std::fs::create_dir(&python).unwrap();
+        let sdk = repository().join("sdk/python/berth");
+        run(Command::new("cp").arg("-r").arg(sdk).arg(python));
+        let scripts = repository().join("tests/systemd");
+        for (script, verdict) in [("gateway", "no call failed"), ("reboots", "none twice")] {
+            let mut machine = Command::new(scripts.join("machine"));
+            let said = machine.arg(files.path()).arg(scripts.join(script));
+            let said = said.output().unwrap();
+            let told = String::from_utf8_lossy(&[said.stdout, said.stderr].concat()).into_owned();
+            assert!(said.status.success() && told.contains(verdict), "{told}");
+        }
     }
 }

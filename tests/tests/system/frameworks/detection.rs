@@ -27,6 +27,7 @@ fn installed() -> PathBuf {
     let done = install.arg(here("install.py")).arg(&dir).output().unwrap();
     let told = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success(), "{told}");
+    berth_tests::network::isolate().unwrap();
     dir
 }
 

@@ -1,8 +1,11 @@
 //! Real frameworks start by their launchers. `make frameworks` runs all of them.
 
-use berth_tests::launched;
+use berth_tests::launched::{self, Example};
 
-use crate::launchers::run;
+async fn run(name: &str) {
+    Example::isolate(&[Example::named(name).unwrap()]).unwrap();
+    crate::launchers::run(name).await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dask() {
@@ -22,7 +25,7 @@ async fn pmix() {
 /// Its other ranks wait in `MPI_Finalize` or at a barrier, and would do so for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rank_that_leaves_ends_its_job_under_pmix() {
-    let environment = launched::environment("mpi").unwrap();
+    let environment = launched::isolated_environment("mpi").unwrap();
     let active = format!("env.VIRTUAL_ENV={}", environment.display());
     let cluster = launched::cluster().await.unwrap();
     for (leaves, code) in [
@@ -45,28 +48,33 @@ async fn torchrun() {
     run("torchrun").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn edge() {
-    run("edge").await;
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flower() {
-    run("flower").await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn edge() {
+        run("edge").await;
+    }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jax() {
-    run("jax").await;
-}
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn flower() {
+        run("flower").await;
+    }
 
-/// Each runs to its end, and then resumes after the loss of a node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn roles() {
-    for name in ["grpo", "pipeline"] {
-        let example = launched::Example::named(name).unwrap();
-        let mut cluster = example.cluster().await.unwrap();
-        let ran = example.run(&mut cluster).await;
-        cluster.explain(ran).unwrap();
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn jax() {
+        run("jax").await;
+    }
+
+    /// Each runs to its end, and then resumes after the loss of a node.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn roles() {
+        let examples = ["grpo", "pipeline"].map(|name| Example::named(name).unwrap());
+        Example::isolate(&examples).unwrap();
+        for example in examples {
+            let mut cluster = example.cluster().await.unwrap();
+            let ran = example.run(&mut cluster).await;
+            cluster.explain(ran).unwrap();
+        }
     }
 }

@@ -263,66 +263,70 @@ fn people_are_shut_out(cluster: &Cluster) {
     assert!(told.contains("revoked"), "{told}");
 }
 
-#[test]
-fn a_second_host_joins_works_and_is_shut_out_in_namespaces() {
-    let cluster = Cluster {
-        hosts: Hosts::new(),
-        programs: Programs::find().unwrap(),
-        scratch: Scratch::new(None).unwrap(),
-    };
-    let programs = cluster.programs.clone();
-    let (master_file, agent_file) = nothing_leaves_without_certificates(&cluster);
-    write_files(&cluster, true);
-    let mut init = cluster.berth(0, "root");
-    init.current_dir(cluster.scratch.path());
-    let own = succeeds(init.args(["init", "tls", "-o", "name"]));
-    assert_eq!(Path::new(own.trim()), cluster.place("tls/admin"));
-    let mut master = cluster.hosts.on(0, &programs.scheduler);
-    let mut master = Daemon::start(
-        master.arg("--config").arg(&master_file),
-        &cluster.place("master.log"),
-    )
-    .unwrap();
-    wait::blocking("a leader", || {
-        (cluster.admin(&["status", "-o", "name"]).len() > 1).then_some(())
-    })
-    .unwrap();
-    cluster.join("node", "gpu-02");
-    let mut agent = cluster.hosts.on(1, &programs.agent);
-    let mut agent = Daemon::start(
-        agent.arg("--config").arg(&agent_file),
-        &cluster.place("agent.log"),
-    )
-    .unwrap();
-    wait::blocking("the second host", || {
-        (state_of(&cluster, "gpu-02") == "ready").then_some(())
-    })
-    .unwrap();
+mod namespaces {
+    use super::*;
 
-    people_work(&cluster);
-    // Measurements speak with the caller's certificate, too; the master asks for one.
-    let measured = cluster.admin(&[
-        "bench",
-        "submit",
-        "--held",
-        "--seconds",
-        "1",
-        "--clients",
-        "2",
-    ]);
-    assert!(measured.contains("a second"), "{measured}");
-    people_are_shut_out(&cluster);
-    cluster.admin(&["cert", "revoke", "node", "gpu-02"]);
-    wait::blocking("the loss of the second host", || {
-        (state_of(&cluster, "gpu-02") == "lost").then_some(())
-    })
-    .unwrap();
+    #[test]
+    fn a_second_host_joins_works_and_is_shut_out() {
+        let cluster = Cluster {
+            hosts: Hosts::new(),
+            programs: Programs::find().unwrap(),
+            scratch: Scratch::new(None).unwrap(),
+        };
+        let programs = cluster.programs.clone();
+        let (master_file, agent_file) = nothing_leaves_without_certificates(&cluster);
+        write_files(&cluster, true);
+        let mut init = cluster.berth(0, "root");
+        init.current_dir(cluster.scratch.path());
+        let own = succeeds(init.args(["init", "tls", "-o", "name"]));
+        assert_eq!(Path::new(own.trim()), cluster.place("tls/admin"));
+        let mut master = cluster.hosts.on(0, &programs.scheduler);
+        let mut master = Daemon::start(
+            master.arg("--config").arg(&master_file),
+            &cluster.place("master.log"),
+        )
+        .unwrap();
+        wait::blocking("a leader", || {
+            (cluster.admin(&["status", "-o", "name"]).len() > 1).then_some(())
+        })
+        .unwrap();
+        cluster.join("node", "gpu-02");
+        let mut agent = cluster.hosts.on(1, &programs.agent);
+        let mut agent = Daemon::start(
+            agent.arg("--config").arg(&agent_file),
+            &cluster.place("agent.log"),
+        )
+        .unwrap();
+        wait::blocking("the second host", || {
+            (state_of(&cluster, "gpu-02") == "ready").then_some(())
+        })
+        .unwrap();
 
-    agent.kill_9();
-    let mut stop = Command::new(&programs.agent);
-    succeeds(
-        stop.args(["keeper-stop", "--grace", "0s", "--dir"])
-            .arg(cluster.place("a")),
-    );
-    master.kill_9();
+        people_work(&cluster);
+        // Measurements speak with the caller's certificate, too; the master asks for one.
+        let measured = cluster.admin(&[
+            "bench",
+            "submit",
+            "--held",
+            "--seconds",
+            "1",
+            "--clients",
+            "2",
+        ]);
+        assert!(measured.contains("a second"), "{measured}");
+        people_are_shut_out(&cluster);
+        cluster.admin(&["cert", "revoke", "node", "gpu-02"]);
+        wait::blocking("the loss of the second host", || {
+            (state_of(&cluster, "gpu-02") == "lost").then_some(())
+        })
+        .unwrap();
+
+        agent.kill_9();
+        let mut stop = Command::new(&programs.agent);
+        succeeds(
+            stop.args(["keeper-stop", "--grace", "0s", "--dir"])
+                .arg(cluster.place("a")),
+        );
+        master.kill_9();
+    }
 }

@@ -1,0 +1,29 @@
+//! The web UI in Chromium. The tests are in `ui/web/tests`.
+
+use berth_tests::launched;
+
+use crate::script::{command, passes, search_path};
+
+fn node_test(file: &str) {
+    let sign_in = launched::environment("sign-in").unwrap().join("bin");
+    passes(
+        command("node", "../ui/web")
+            .env("PATH", format!("{}:{}", sign_in.display(), search_path()))
+            .args(["--test", "--test-reporter=spec", file]),
+    );
+}
+
+#[test]
+fn views() {
+    node_test("tests/page.test.js");
+}
+
+#[test]
+fn team() {
+    node_test("tests/team.test.js");
+}
+
+#[test]
+fn demo() {
+    node_test("tests/demo.test.js");
+}

@@ -1,0 +1,23 @@
+import unittest
+
+from suites import ROOT, SUITES, nextest_filter, select
+
+
+class Selection(unittest.TestCase):
+    def test_a_changed_path_selects_its_suite_and_one_more(self):
+        for rotation in range(8):
+            selected = select(["kube/core/src/lib.rs", "README.md"], rotation)
+            self.assertLess({"system", "kubernetes"}, set(selected))
+            self.assertEqual(len(selected), 3)
+
+    def test_the_rotation_reaches_every_suite_of_ci(self):
+        selections = [select([], rotation) for rotation in range(len(SUITES))]
+        self.assertTrue(all("system" in selected for selected in selections))
+        self.assertEqual(set().union(*selections), set(select(None, 0)))
+
+    def test_every_path_exists(self):
+        self.assertEqual([path for suite in SUITES for path in suite.paths if not (ROOT / path).exists()], [])
+
+    def test_an_unknown_suite_is_refused_with_the_known_ones(self):
+        with self.assertRaisesRegex(SystemExit, "web_ui.*web-ui"):
+            nextest_filter(["web_ui"])
