@@ -257,18 +257,18 @@ impl Bridge {
 
     /// Schedules the pods beyond a gang's size.
     fn add_surplus(&mut self, id: &GangId, mut census: Census) {
-        if id.kind.is_group()
-            && !census.free.is_empty()
-            && self.take_placeholders(&id.namespace, &census.workload, &mut census.free)
-        {
+        let has_reserved = |job: &Arc<PodJob>| job.tasks.iter().any(is_placeholder);
+        if !census.free.is_empty() && census.placed.values().any(has_reserved) {
+            let has_placeholders =
+                self.take_placeholders(&id.namespace, &census.workload, &mut census.free);
             let (covered, first) = (self.covered(id, &census.free), self.submissions.len());
             self.one_by_one(id, census.free.drain(..covered).collect(), true);
-            // Placeholders are about to be released for these jobs.
+            // Placeholders that are left will be released for these jobs, so they need no victims.
             for pods in self.submissions[first..]
                 .iter_mut()
                 .flat_map(|(_, spec)| &mut spec.pods)
             {
-                Arc::make_mut(pods).never_preempts = true;
+                Arc::make_mut(pods).never_preempts |= has_placeholders;
             }
         }
         self.one_by_one(id, census.free, false);
