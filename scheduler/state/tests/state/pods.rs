@@ -278,6 +278,7 @@ fn a_bridge_is_told_what_has_changed() {
         query::pod_work(&before, Some(&before)),
         PodWork {
             knows_workloads: true,
+            cluster_version: CLUSTER_VERSION,
             ..PodWork::default()
         }
     );
