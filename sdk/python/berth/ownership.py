@@ -118,8 +118,7 @@ class _Attempt:
             similar = {**self._series.get(_directory_series(parent), {}), **self._series.get(series(parent.name), {})}
             times += [] if parent in similar else similar.values()
         start = max((ns for ns in self._untracked if ns <= time_ns), default=0)
-        end = min((ns for ns in self._untracked if ns > time_ns), default=math.inf)
-        return any(start < ns <= end for ns in times)
+        return any(start < ns <= time_ns for ns in times)
 
 
 def _directory_series(path: Path) -> str:

@@ -125,6 +125,13 @@ class OwnershipTest(unittest.TestCase):
         job.run("save('out/state-20'), os.system('cp out/state-20 out/state-30; rm out/state-[12]0')")
         self.assertEqual(job.register(), ["out/state-30"])
 
+    def test_initial_weights_that_a_shell_has_copied_stay_readable(self) -> None:
+        job = self.start(1, "out/*.pt")
+        self.write_unrecorded("out/0.pt")
+        job.run("save('out/10.pt')")
+        job.register()
+        self.assertEqual(self.restart(job).run("open('out/0.pt').read()"), "native")
+
     def test_an_unknown_writer_counts_for_nobody_until_it_is_seen(self) -> None:
         one, two = self.start(1, "out/*"), self.start(2, "out/*")
         self.write_unrecorded("out/10")
