@@ -480,7 +480,7 @@ impl Replica {
     /// Gives up on calls past their deadline and repeats those that were passed on without an answer.
     pub(super) fn tick_calls(&mut self, out: &mut Vec<Effect>) {
         let now = self.clock.steady_ms;
-        if self.lead.is_none() && self.raft.leader().is_some() {
+        if self.lead.is_none() && self.follows() {
             for call in std::mem::take(&mut self.calls.parked) {
                 self.route(call, out);
             }

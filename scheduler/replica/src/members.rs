@@ -207,7 +207,9 @@ impl Leader<'_> {
             let text = format!("master {id} is the only one that votes");
             return Err(refused("LAST_MASTER", text, "add another master first"));
         }
-        if !self.has_quorum_without(id) {
+        // A leader's removal was checked when it was logged. Its successor may not have heard from all voters yet.
+        let is_checked = self.state.operations.retiring.get(&id) == Some(&None);
+        if !is_checked && !self.has_quorum_without(id) {
             let error = ApiError::new(
                 ErrorKind::Unavailable,
                 "QUORUM_AT_RISK",

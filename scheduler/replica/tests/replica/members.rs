@@ -86,10 +86,8 @@ fn one_call_removes_the_leader_even_if_it_dies() {
             cluster.replicas.remove(&id);
         }
         assert_voters(&mut cluster, 3, &[id]);
-        assert_eq!(
-            matches!(cluster.replies.get(&call), Some(Response::Done(_))),
-            !dies
-        );
+        let reply = cluster.replies.get(&call);
+        assert_eq!(matches!(reply, Some(Response::Done(_))), !dies, "{reply:?}");
     }
 }
 

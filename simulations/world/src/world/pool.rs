@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_planner::Plan;
 use berth_planner::policy::is_name_of_pool;
-use berth_replica::{Input, PoolConfig, ProviderRequest};
+use berth_replica::{GIVEN_BACK, Input, PoolConfig, ProviderRequest};
 
 use super::operations::FINISHES;
 use super::{Event, HostBoot, World};
@@ -145,14 +145,20 @@ impl World<'_> {
         self.machines[machine].copies.clear();
     }
 
-    /// True if no operation is recorded, and every instance is a node in service.
+    /// True if no operation is recorded, and every instance is a live node that its pool keeps.
     pub(super) fn is_pool_settled(&self) -> bool {
         let state = &self.newest.1;
-        let is_in_service = |machine: &usize| {
+        let is_kept = |machine: &usize| {
             let node = state.node_named(&self.machines[*machine].spec.name);
-            node.is_some_and(|node| !node.lost && node.drain.is_none())
+            node.is_some_and(|node| {
+                !node.lost
+                    && node
+                        .drain
+                        .as_ref()
+                        .is_none_or(|drain| drain.reason != GIVEN_BACK)
+            })
         };
-        state.operations.instances.is_empty() && self.pool.instances.keys().all(is_in_service)
+        state.operations.instances.is_empty() && self.pool.instances.keys().all(is_kept)
     }
 
     pub(super) fn watch_pool(&mut self) {

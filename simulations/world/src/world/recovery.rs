@@ -272,11 +272,15 @@ fn operations_finish_although_leaders_change_between_their_steps() {
         BackupRestored, MasterReplaced, MastersResized, OperationInterrupted, PoolResized,
     };
     for kind in [MasterReplaced, MastersResized, PoolResized, BackupRestored] {
-        let reports = [1, 7, 9].map(|seed| {
+        let reports = [1, 9].map(|seed| {
             let faults = vec![(kind, 5_000), (OperationInterrupted, 1_000)];
             crate::run_options(
                 Options {
                     masters: 3,
+                    machines: 2,
+                    jobs: 6,
+                    safety_ms: 30_000,
+                    tick_ms: 50,
                     faults,
                     ..Options::draw(seed)
                 },
@@ -303,36 +307,4 @@ fn operations_finish_although_leaders_change_between_their_steps() {
             "{kind}"
         );
     }
-}
-
-#[test]
-fn zz_sweep() {
-    let Ok(v) = std::env::var("SW") else { return };
-    let v: Vec<u64> = v.split(',').map(|n| n.parse().unwrap()).collect();
-    let mut n = 0;
-    for seed in v[1]..v[2] {
-        let mut o = Options::draw(seed);
-        o.gang = 0;
-        let kind = FaultKind::ALL[v[0] as usize];
-        if v[0] == 25 && (seed % 2 == 0 || seed % 8 == 5 || seed % 7 == 3)
-            || v[0] > 0 && !o.faults.iter().any(|f| f.0 == kind)
-        {
-            continue;
-        }
-        let r = crate::run_options(o, &in_order, v[2] == v[1] + 1);
-        n += r.faults.contains_key(&kind) as u32;
-        if v[2] == v[1] + 1 {
-            println!("{}", r.lines.join("\n"));
-        }
-        if let Some(x) = r.violation {
-            println!(
-                "SEED {seed} {:?} {x}",
-                r.faults
-                    .keys()
-                    .filter(|k| **k > FaultKind::WrongClock)
-                    .collect::<Vec<_>>()
-            );
-        }
-    }
-    println!("struck {n}");
 }
