@@ -86,6 +86,8 @@ pub(super) fn render(value: &Value, heading: bool, columns: &mut Vec<String>) ->
     if columns.is_empty() {
         let wanted = all.keys().filter(|key| !(has_parts(key) && is_empty(key)));
         columns.extend(wanted.cloned());
+        // These vary with the cluster, and must not move the columns that scripts read by position.
+        columns.sort_by_key(|key| key.starts_with("gpu_hours_by_model."));
     }
     let line = |cell: &dyn Fn(&String) -> String| {
         Vec::from_iter(columns.iter().map(cell)).join(",") + "\n"
