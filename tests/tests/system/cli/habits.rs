@@ -333,7 +333,7 @@ async fn a_time_limit_that_would_end_elements_or_a_service_needs_consent() {
         till 'is 1_0 running && is 1_1 running'
         berth time-limit 1 1ms || berth update 1 --time 1ms || berth time-limit 1_1 1ms || berth time-limit 1 30m
         is 1_0 running; berth time-limit 1 1ms --yes; till 'is 1_0 timed_out'
-        job s.toml 'command = "python3 -m http.server -b 127.0.0.1 $BERTH_PORT"' 'kind = "service"' 'replicas = 1'; berth submit s.toml --wait
+        job s.toml 'command = "python3 -m http.server -b $SLURMD_NODENAME $BERTH_PORT"' 'kind = "service"' 'replicas = 1'; berth submit s.toml --wait
         berth time-limit 8 1ms || berth cancel 8"#;
     let elements = "2 elements of array 1 have already";
     prints(
