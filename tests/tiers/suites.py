@@ -1,7 +1,7 @@
 """The test suites beyond `make test`, and which of them CI runs.
 
 suites.py filter SUITE...   prints nextest's filter for their tests, without those that this machine cannot run
-suites.py select            prints the suites for the checked-out commit
+suites.py select SECONDS    prints the suites for the checked-out commit, on a machine where `make test` took that long
 
 Both say on standard error what they leave out.
 """
@@ -18,6 +18,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 #: Without `CI_BASE`, the change consists of the commits from this long before the last one.
 CHANGE_WINDOW_S = 3 * 3600
+TIME_BUDGET_S = 3600
+#: What each suite adds to a run of CI, in multiples of a first `make test`. That of `system` includes the lints.
+RELATIVE_COST = {"system": 1.0, "packages": 0.3, "frameworks": 0.5, "kubernetes": 0.2, "web-ui": 0.15, "trainer": 0.4, "traces": 0.15}
 
 
 def module(name: str) -> str:
@@ -131,25 +134,40 @@ def select(changed: Sequence[str] | None, rotation: int) -> list[str]:
     return [suite.name for suite in candidates if suite not in untouched]
 
 
+def within_budget(names: Sequence[str], make_test_s: int, rotation: int) -> list[str]:
+    """`system` always runs. The others take turns at the time that is left."""
+    optional = [name for name in names if name != "system"]
+    first = rotation % max(len(optional), 1)
+    kept = ["system"]
+    for name in optional[first:] + optional[:first]:
+        if make_test_s * (1 + sum(RELATIVE_COST[suite] for suite in (*kept, name))) <= TIME_BUDGET_S:
+            kept.append(name)
+    return kept
+
+
 def git(*words: str) -> str:
     return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
 
 
-def select_for_head() -> list[str]:
+def select_for_head(make_test_s: int) -> list[str]:
     try:
         since = int(git("log", "-1", "--format=%ct")) - CHANGE_WINDOW_S
         base = os.environ.get("CI_BASE") or git("rev-list", "-1", f"--before={since}", "HEAD")
-        changed = git("diff", "--name-only", "--no-renames", base, "HEAD").splitlines()
-        return select(changed, int(git("rev-list", "--count", "HEAD")))
+        rotation = int(git("rev-list", "--count", "HEAD"))
+        due = select(git("diff", "--name-only", "--no-renames", base, "HEAD").splitlines(), rotation)
     except subprocess.CalledProcessError:
-        return select(None, 0)
+        rotation, due = 0, select(None, 0)
+    kept = within_budget(due, make_test_s, rotation)
+    if dropped := " ".join(name for name in due if name not in kept):
+        print(f'LEFT OUT although due, as this machine is too slow: make test-suites SUITES="{dropped}"', file=sys.stderr)
+    return kept
 
 
-def main(action: str = "", *names: str) -> None:
+def main(action: str = "", *words: str) -> None:
     if action == "filter":
-        print(" - ".join([f"({nextest_filter(names)})", *unsupported_tests()]))
+        print(" - ".join([f"({nextest_filter(words)})", *unsupported_tests()]))
     elif action == "select":
-        selected = select(None, 0) if os.environ.get("CI_SUITES") == "all" else select_for_head()
+        selected = select(None, 0) if os.environ.get("CI_SUITES") == "all" else select_for_head(int(words[0]))
         others = " ".join(suite.name for suite in SUITES if suite.name not in selected)
         print(f"LEFT OUT: the suites {others}; `make test-all` runs everything", file=sys.stderr)
         print(" ".join(selected))

@@ -1,6 +1,6 @@
 import unittest
 
-from suites import ROOT, SUITES, nextest_filter, select
+from suites import ROOT, SUITES, nextest_filter, select, within_budget
 
 
 class Selection(unittest.TestCase):
@@ -14,6 +14,14 @@ class Selection(unittest.TestCase):
         selections = [select([], rotation) for rotation in range(len(SUITES))]
         self.assertTrue(all("system" in selected for selected in selections))
         self.assertEqual(set().union(*selections), set(select(None, 0)))
+
+    def test_a_slow_machine_takes_turns_at_the_due_suites(self):
+        due = select(None, 0)
+        self.assertCountEqual(within_budget(due, 600, 0), due)
+        self.assertEqual(within_budget(due, 3000, 0), ["system"])
+        turns = [within_budget(due, 1400, rotation) for rotation in range(len(due))]
+        self.assertTrue(all(len(kept) < len(due) for kept in turns))
+        self.assertEqual(set().union(*turns), set(due))
 
     def test_every_path_exists(self):
         self.assertEqual([path for suite in SUITES for path in suite.paths if not (ROOT / path).exists()], [])
