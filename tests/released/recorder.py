@@ -59,6 +59,7 @@ class CallRecorder(grpc.GenericRpcHandler):
             context.abort(upstream.code(), upstream.details())
         finally:
             call = {"method": method, "requests": requests, "expect": sorted(stable_values(responses))}
-            # A refusal such as "not started yet" depends on the timing, and so does attaching to a task that is about to end.
-            if responses and method != "Jobs/Attach" and [call] != self.calls[-1:]:
+            # A refusal such as "not started yet" depends on the timing, and so does sending input to a task that is about to end.
+            is_input = method == "Jobs/Attach" or any(request.get("stream") == "LOG_STREAM_INPUT" for request in requests)
+            if responses and not is_input and [call] != self.calls[-1:]:
                 self.calls.append(call)
