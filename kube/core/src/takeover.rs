@@ -252,11 +252,8 @@ impl Bridge {
                             })
                     };
                     if let Some(at) = queued.iter().position(has_role) {
-                        self.stop(
-                            queued.remove(at),
-                            StopKind::Withdraw,
-                            format!("job {} keeps a placement for it", job.id),
-                        );
+                        let why = format!("job {} keeps a placement for it", job.id);
+                        self.stop(queued.remove(at), StopKind::Withdraw, why);
                     }
                 }
             }

@@ -1,7 +1,7 @@
 //! Committed entries: applied to the state, and what follows from that for callers, agents and the next round.
 
 use berth_raft::{Entry, EntryKind};
-use berth_types::TaskInventory;
+use berth_types::{JobId, TaskInventory};
 
 use super::commands::response_to;
 use super::leader::Leader;
@@ -154,38 +154,33 @@ impl Leader<'_> {
             (Command::ChangePolicy { .. } | Command::AdvanceTrial { .. }, _) => {
                 self.rounds.want_for_policy()
             }
-            // Such a job can be preempted or resized only now.
-            (Command::RecordCheckpoint { job, .. }, _)
-                if self
-                    .state
-                    .job(*job)
-                    .is_some_and(|job| job.saves_on_own_schedule()) =>
-            {
-                self.rounds.want_for_policy()
-            }
-            // An attempt's first checkpoint lets a pool consolidate its node.
-            (Command::RecordCheckpoint { job, .. }, _)
-                if !self.config.pools.is_empty()
-                    && let Some(job) = self.state.job(*job)
-                    && job
-                        .checkpoints
-                        .get(1)
-                        .is_none_or(|previous| previous.epoch != job.epoch) =>
-            {
-                self.rounds.want()
-            }
+            (Command::RecordCheckpoint { job, .. }, _) => self.on_checkpoint_recorded(*job),
             (Command::RecordUsage(_), _) if !self.state.pending.is_empty() => self.rounds.want(),
             (
                 Command::RecordProgress { .. }
                 | Command::RecordUsage(_)
                 | Command::RecordNotes(_)
                 | Command::RecordTurns(_)
-                | Command::RecordCheckpoint { .. }
                 | Command::RecordCopy { .. }
                 | Command::RecordStraggling { .. },
                 _,
             ) => {}
             _ => self.rounds.want(),
+        }
+    }
+
+    fn on_checkpoint_recorded(&mut self, job: JobId) {
+        let Some(job) = self.state.job(job) else {
+            return;
+        };
+        let previous = job.checkpoints.get(1);
+        let is_first = previous.is_none_or(|previous| previous.epoch != job.epoch);
+        if job.saves_on_own_schedule() {
+            // Such a job can be preempted or resized only now.
+            self.rounds.want_for_policy();
+        } else if is_first && !self.config.pools.is_empty() {
+            // An attempt's first checkpoint lets a pool consolidate its node.
+            self.rounds.want();
         }
     }
 }

@@ -215,9 +215,8 @@ async fn owns(shared: &Shared, name: &str, job: JobId) -> Option<bool> {
     }
 }
 
-/// Names what is shown, so that a new setting is private until somebody adds it here.
-fn outline(spec: &JobSpec) -> JobSpec {
-    let group = |group: &GroupSpec| GroupSpec {
+fn group_outline(group: &GroupSpec) -> GroupSpec {
+    GroupSpec {
         name: group.name.clone(),
         sizes: group.sizes.clone(),
         min_workers: group.min_workers,
@@ -227,13 +226,17 @@ fn outline(spec: &JobSpec) -> JobSpec {
         node_labels: group.node_labels.clone(),
         layout: group.layout.clone(),
         ..GroupSpec::default()
-    };
+    }
+}
+
+/// Names what is shown, so that a new setting is private until somebody adds it here.
+fn outline(spec: &JobSpec) -> JobSpec {
     JobSpec {
         name: spec.name.clone(),
         user: spec.user.clone(),
         queue: spec.queue.clone(),
         priority: spec.priority,
-        groups: spec.groups.iter().map(group).collect(),
+        groups: spec.groups.iter().map(group_outline).collect(),
         restart: spec.restart.clone(),
         time_limit_ms: spec.time_limit_ms,
         expected_ms: spec.expected_ms,

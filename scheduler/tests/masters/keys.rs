@@ -6,6 +6,15 @@ use berth_proto::v1::update_key_request::{Expiry, Scope};
 
 use crate::support::{error, ok, one_master, within};
 
+fn update(scope: Option<Scope>, expiry: Option<Expiry>) -> v1::UpdateKeyRequest {
+    v1::UpdateKeyRequest {
+        user: "ada".into(),
+        name: "laptop".into(),
+        scope,
+        expiry,
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_is_updated_and_never_deleted_by_mistake() {
     within(async {
@@ -32,25 +41,12 @@ async fn a_key_is_updated_and_never_deleted_by_mistake() {
             expires_ms: Some(9),
             ..list().await.remove(0)
         };
-        assert_eq!(
-            error(client.change_key(edited.clone()).await).reason,
-            "KEY_INVALID"
-        );
+        let refusal = error(client.change_key(edited.clone()).await);
+        assert_eq!(refusal.reason, "KEY_INVALID");
 
-        let update = |scope, expiry| v1::UpdateKeyRequest {
-            user: user(),
-            name: name(),
-            scope,
-            expiry,
-        };
         let services = vec!["chat".to_owned()];
-        ok(client.update_key(update(
-            None,
-            Some(Expiry {
-                expires_ms: Some(9),
-            }),
-        )))
-        .await;
+        let expires_ms = Some(9);
+        ok(client.update_key(update(None, Some(Expiry { expires_ms })))).await;
         ok(client.update_key(update(
             Some(Scope {
                 services: services.clone(),
@@ -64,27 +60,21 @@ async fn a_key_is_updated_and_never_deleted_by_mistake() {
         let too_wide = Scope {
             services: vec!["chat".into(); 65],
         };
-        assert_eq!(
-            error(client.update_key(update(Some(too_wide), None)).await).reason,
-            "KEY_INVALID"
-        );
+        let refusal = error(client.update_key(update(Some(too_wide), None)).await);
+        assert_eq!(refusal.reason, "KEY_INVALID");
 
         // A listed key that is sent back unchanged is a deletion, as released.
         ok(client.change_key(list().await.remove(0))).await;
-        assert_eq!(
-            error(client.update_key(update(None, None)).await).reason,
-            "KEY_NOT_FOUND"
-        );
+        let refusal = error(client.update_key(update(None, None)).await);
+        assert_eq!(refusal.reason, "KEY_NOT_FOUND");
         ok(client.change_key(key)).await;
         let delete = v1::DeleteKeyRequest {
             user: user(),
             name: name(),
         };
         ok(client.delete_key(delete.clone())).await;
-        assert_eq!(
-            error(client.delete_key(delete).await).reason,
-            "KEY_NOT_FOUND"
-        );
+        let refusal = error(client.delete_key(delete).await);
+        assert_eq!(refusal.reason, "KEY_NOT_FOUND");
         drop(client);
         master.stop().await;
     })

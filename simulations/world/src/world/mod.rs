@@ -188,9 +188,7 @@ impl World<'_> {
             Event::SnapshotFate { sender, to, ok } => self.on_snapshot_fate(sender, to, ok),
             Event::PeerUnreachable { sender, to } => self.on_peer_unreachable(sender, to),
             Event::DiskDone(host) => self.on_disk_done(host),
-            Event::PolicyAnswers { host, round, plan } => {
-                self.on_policy_answers(host, round, plan);
-            }
+            Event::PolicyAnswers { host, round, plan } => self.on_policy_answers(host, round, plan),
             Event::SnapshotTaken { host, index, data } => {
                 self.on_snapshot_taken(host, index, data);
             }
