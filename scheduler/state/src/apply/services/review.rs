@@ -119,14 +119,14 @@ impl Transition<'_> {
         let stands_in = fallback.is_none() || in_place;
         let relieved = if stands_in { new_ready } else { 0 };
         let keeps_counts = self.state.cluster_version >= RELEASE_0_5;
-        // How many replicas of each version the whole load needs.
+        // How many replicas of each version the whole load needs. Only the count of `scaled` follows the load.
+        let (scaled, load) = fallback.unwrap_or(&versions[older.len()]);
         let totals = BTreeMap::from_iter(versions.iter().map(|(version, progress)| {
-            let total = match fallback {
-                _ if !keeps_counts => service.wanted,
-                Some(_) => progress.wanted,
-                None => equivalent_count(&job.spec, service.wanted, &version.spec)
-                    .min(service.wanted)
+            let total = match keeps_counts {
+                true => equivalent_count(&scaled.spec, load.wanted, &version.spec)
+                    .min(load.wanted)
                     .max(progress.wanted),
+                false => service.wanted,
             };
             (version.id, total as usize)
         }));
