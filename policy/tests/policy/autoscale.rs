@@ -150,7 +150,15 @@ fn consolidation_wakes_at_the_break_even_time() {
     let mut lab = lab::Lab::new();
     let mut policy = crate::policy("autoscale:scan=1,consolidate=yes+fifo");
     let mut round = |lab: &mut lab::Lab| {
-        let plan = decide(&mut *policy, &lab.view(), &PlanLimits::default());
+        let mut view = lab.view();
+        for job in lab.state.jobs.keys() {
+            let insight = berth_planner::insight::Insight {
+                restart_ms: 5_000,
+                ..Default::default()
+            };
+            view.insights.insert(*job, Arc::new(insight));
+        }
+        let plan = decide(&mut *policy, &view, &PlanLimits::default());
         lab.carry_out(&plan);
         plan
     };

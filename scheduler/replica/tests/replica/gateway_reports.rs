@@ -282,10 +282,10 @@ fn a_frozen_replica_gets_a_successor_while_its_request_is_open() {
 
 #[test]
 fn an_update_on_a_full_cluster_takes_only_replicas_that_the_load_can_spare() {
-    // The old and the new count, the duration of a request, and whether the update gets through.
+    // Each old replica gets a request a second. The old and the new count, the duration of a request, and whether the update gets through.
     for (old, new, request_ms, completes) in [
         (4, 2, 10, true),
-        (4, 2, 450, false),
+        (4, 2, 900, false),
         (4, 4, 10, false),
         (2, 4, 10, true),
     ] {
@@ -300,7 +300,8 @@ fn an_update_on_a_full_cluster_takes_only_replicas_that_the_load_can_spare() {
         let update = site.submit("chat", (new, new), 1);
         for _ in 0..45 {
             site.pass(1, works);
-            assert!(site.ready().len() as u32 >= if completes { 2 } else { old });
+            let (ready, least) = (site.ready(), if completes { 2 } else { old });
+            assert!(ready.len() as u32 >= least, "{old} to {new}: {ready:?}");
         }
         let updated = site
             .ready()
