@@ -87,7 +87,9 @@ impl Leader<'_> {
             } if self.logs_operations()
                 && id != old
                 && self.state.masters.get(id) == Some(info)
-                && self.state.masters.contains_key(old) =>
+                && self.state.masters.contains_key(old)
+                // A repeated call would be logged behind the removal, and be refused.
+                && self.state.operations.retiring.get(old) != Some(&Some(*id)) =>
             {
                 return self.proposals.push(retire(*old, Some(*id)), Some(call));
             }

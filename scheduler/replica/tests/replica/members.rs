@@ -119,3 +119,14 @@ fn a_master_that_holds_up_an_upgrade_is_replaced_with_a_warning() {
     );
     assert_voters(&mut cluster, 4, &[old]);
 }
+
+#[test]
+fn a_repeated_replacement_is_not_logged_again() {
+    let mut cluster = Cluster::new(3);
+    let old = cluster.follower();
+    accepted(&mut cluster, add(4, Some(old)));
+    let text = accepted(&mut cluster, add(4, Some(old)));
+    assert!(text.contains("nothing to do"), "{text}");
+    cluster.add(MasterId(4), None);
+    assert_voters(&mut cluster, 4, &[old]);
+}
