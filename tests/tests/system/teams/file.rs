@@ -111,7 +111,7 @@ proptest! {
     #[test]
     fn an_exported_file_is_read_back_exactly(
         name in NAME,
-        users in prop::collection::vec(NAME, 0..30),
+        users in prop::collection::btree_set(NAME, 0..30).prop_map(Vec::from_iter).prop_shuffle(),
         numbers in prop::array::uniform3(prop_oneof![
             (any::<u64>(), 0..64).prop_map(|(number, shift)| number >> shift),
             (0..99u64, 0..44).prop_map(|(number, shift)| (number * 1_000) << shift),
