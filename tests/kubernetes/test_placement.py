@@ -162,6 +162,7 @@ class Placement(Scenario):
             room = {GPU: str(count)}
             self.api.patch("Node", "plugin/status", {"status": {"capacity": room, "allocatable": room}})
 
+        self.cluster.berth("queue", "set", self.namespace, "--limit", "3")
         offer(4)
         self.addCleanup(offer, 2)
         self.create(*(on("plugin", name, gpus=1) for name in "abcd"))
@@ -170,7 +171,11 @@ class Placement(Scenario):
         self.waits("next", f"not enough of the resource {GPU}")
         self.kubelets.finish(self.pod("a"))
         self.runs("next")
-        self.until("it is told", lambda: "GPU quotas" in self.plane.kubectl("get", "events", "-n", self.namespace))
+
+        def used() -> list:
+            return [queue["gpus_used"] for queue in self.cluster.json("queues")["queues"] if queue["name"] == self.namespace]
+
+        self.until("four halves count as two GPUs", lambda: used() == [2])
 
     def test_a_channel_goes_to_one_pod_at_a_time(self) -> None:
         driver = "channels.example.org"
