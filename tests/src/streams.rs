@@ -39,12 +39,38 @@ pub async fn gateway(cluster: &Cluster) -> anyhow::Result<(Daemon, String)> {
     Ok((daemon, address))
 }
 
+/// Waits until a gateway routes to so many replicas. It learns of them later than `berth job` does.
+///
+/// # Errors
+/// If it never does.
+pub async fn await_routes(address: &str, replicas: usize) -> anyhow::Result<()> {
+    wait::until("the gateway knows all replicas", PATIENCE, async || {
+        let metrics = request(address, "GET /metrics", "").await;
+        let is_known = metrics.lines().any(|line| {
+            line.starts_with("berth_gateway_ready_replicas")
+                && line.ends_with(&format!(" {replicas}"))
+        });
+        is_known.then_some(()).ok_or(metrics)
+    })
+    .await
+    .map(drop)
+}
+
 /// All that comes back for one request to a model.
 pub async fn ask(address: &str, model: &str) -> String {
-    let (body, mut answer) = (format!("{{\"model\": \"{model}\"}}"), Vec::new());
+    request(
+        address,
+        "POST /v1/completions",
+        &format!("{{\"model\": \"{model}\"}}"),
+    )
+    .await
+}
+
+async fn request(address: &str, target: &str, body: &str) -> String {
+    let mut answer = Vec::new();
     let talk = async {
         let mut stream = TcpStream::connect(address).await?;
-        let head = "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+        let head = format!("{target} HTTP/1.1\r\nHost: localhost\r\nConnection: close");
         stream
             .write_all(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
             .await?;

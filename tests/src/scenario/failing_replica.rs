@@ -44,6 +44,7 @@ async fn play(cluster: &Cluster) -> anyhow::Result<Measured> {
         .await?
         .ok()?;
     let (broken, _) = settled(cluster, 3, "").await?.remove(0);
+    streams::await_routes(&address, 3).await?;
     std::fs::write(cluster.dir().join(format!("broken-{broken}")), "")?;
 
     let client = |address: String| async move {
