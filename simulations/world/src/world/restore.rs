@@ -30,18 +30,8 @@ impl World<'_> {
     pub(super) fn back_up_or_lose_masters(&mut self) -> bool {
         let has_other_models =
             self.clients.len() > self.operator() + 1 || !self.replica_config.pools.is_empty();
-        // An orphan does not hold a GPU that its node lacks at the restore and regains later.
-        let loses_gpus = self
-            .options
-            .faults
-            .iter()
-            .any(|(kind, _)| *kind == crate::FaultKind::GpuLoss);
         let due_ms = self.now() + OUTAGE_MS;
-        if has_other_models
-            || loses_gpus
-            || self.restore.due_ms.is_some()
-            || due_ms >= self.options.safety_ms
-        {
+        if has_other_models || self.restore.due_ms.is_some() || due_ms >= self.options.safety_ms {
             return false;
         }
         if self.restore.backup.is_none() {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use berth_types::job::{MAX_NAME_LEN, MAX_WORKERS};
+use berth_types::node::MAX_GPUS;
 use berth_types::orphan::TaskDescription;
 use berth_types::{
     AttemptEnd, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId, Resources, TaskExit, TaskKey,
@@ -15,6 +16,7 @@ use berth_types::{
 use super::settle::remember;
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
+use crate::command::RELEASE_0_5;
 use crate::{Hold, HoldCause, Job, Orphan, OrphanTask};
 
 const ORPHANED: &str = "started after the backup from which the cluster was restored; it runs on, and can only be cancelled";
@@ -117,8 +119,13 @@ impl Transition<'_> {
             described.key,
             Arc::clone(&self.state.nodes.get(&node)?.spec),
         );
+        // A GPU that the node lacks now may return while the task still uses it.
+        let indices = match self.state.cluster_version >= RELEASE_0_5 {
+            true => MAX_GPUS,
+            false => offer.gpus.len(),
+        };
         let gpus = (0u16..)
-            .take(offer.gpus.len())
+            .take(indices)
             .filter(|gpu| described.gpus.contains(gpu));
         let gpus = gpus
             .map(|gpu| GpuShare {
