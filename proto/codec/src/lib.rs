@@ -61,6 +61,23 @@ pub fn extend<T: Serialize + ?Sized>(layout: Layout, value: &T, bytes: Vec<u8>) 
     writer.into_bytes()
 }
 
+/// Appends bytes for a hash that stays valid when records grow: fields with the names in `added` are left out while they are zero,
+/// empty or `None`. The bytes cannot be read back.
+///
+/// # Panics
+/// As [`to_vec`].
+pub fn extend_for_hash<T: Serialize + ?Sized>(
+    value: &T,
+    added: &'static [&'static str],
+    bytes: Vec<u8>,
+) -> Vec<u8> {
+    let mut writer = write::Writer::new(Layout::Growing, bytes);
+    writer.optional = added;
+    let written = value.serialize(&mut writer);
+    written.expect("plain data in memory serialises");
+    writer.into_bytes()
+}
+
 /// The value at the beginning of the bytes, and what is behind it. Never panics, and allocates no more than a small multiple of
 /// what it is given.
 ///

@@ -20,6 +20,8 @@ pub(crate) struct Writer {
     bytes: Vec<u8>,
     /// A field that the layout leaves out says something.
     lossy: bool,
+    /// Names of fields that are left out while they are zero.
+    pub(crate) optional: &'static [&'static str],
 }
 
 /// Lets postcard write at the end.
@@ -49,6 +51,7 @@ impl Writer {
             layout,
             bytes,
             lossy: false,
+            optional: &[],
         }
     }
 
@@ -99,14 +102,24 @@ pub(crate) struct Record<'a> {
 }
 
 impl Record<'_> {
-    fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+    fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Error> {
         let end = self.writer.bytes.len();
         value.serialize(&mut *self.writer)?;
+        if !self.writer.optional.is_empty() {
+            self.drop_if_optional(name, end);
+        }
         match self.left.checked_sub(1) {
             Some(left) => self.left = left,
             None => self.leave_out(end),
         }
         Ok(())
+    }
+
+    #[inline(never)]
+    fn drop_if_optional(&mut self, name: &str, start: usize) {
+        if self.writer.bytes[start..] == [0] && self.writer.optional.contains(&name) {
+            self.writer.bytes.truncate(start);
+        }
     }
 
     /// Nothing, none, no and zero are written as zeros: who does not know the field takes it for that.
@@ -310,10 +323,10 @@ macro_rules! fields {
 
             fn serialize_field<T: Serialize + ?Sized>(
                 &mut self,
-                _: &'static str,
+                name: &'static str,
                 value: &T,
             ) -> Result<(), Error> {
-                self.field(value)
+                self.field(name, value)
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), Error> {

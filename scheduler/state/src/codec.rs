@@ -228,6 +228,14 @@ pub fn decode_finished(bytes: &[u8]) -> Result<FinishedJob, CodecError> {
     }
 }
 
+/// Fields within a spec that 0.4.0 lacked. Unless set, they must not change the hash of a submission that is repeated after an upgrade.
+const FIELDS_SINCE_0_5: &[&str] = &[
+    "slice_milligpu",
+    "files_digest",
+    "owner_result",
+    "may_resume",
+];
+
 /// First 16 bytes of the SHA-256 of a spec's encoding: tells whether a repeated key carries the same payload. The same with masters of
 /// 0.1.0, for a spec that they know.
 pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
@@ -242,7 +250,7 @@ pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
     if !whole {
         bytes = match known.since() < berth_types::rules::RELEASE_0_3 {
             true => as_of_version_7(known, bytes),
-            false => berth_codec::extend(Layout::Growing, known, bytes),
+            false => berth_codec::extend_for_hash(known, FIELDS_SINCE_0_5, bytes),
         };
     }
     short_hash(&bytes)
@@ -341,7 +349,11 @@ pub fn workflow_hash(workflow: &berth_types::Workflow) -> u128 {
             job.spec = Arc::new(spec);
         }
     }
-    short_hash(&berth_codec::to_vec(Layout::Growing, &workflow))
+    short_hash(&berth_codec::extend_for_hash(
+        &workflow,
+        FIELDS_SINCE_0_5,
+        Vec::new(),
+    ))
 }
 
 pub(crate) fn short_hash(bytes: &[u8]) -> u128 {
