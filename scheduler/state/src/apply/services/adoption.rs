@@ -7,7 +7,7 @@ use std::sync::Arc;
 use berth_codec::Layout;
 use berth_types::{JobId, JobSpec, Outcome, ServiceSpec};
 
-use super::coverage::inherited_count;
+use super::coverage::{equivalent_count, inherited_count};
 use crate::apply::transition::Transition;
 use crate::codec::short_hash;
 use crate::command::RELEASE_0_5;
@@ -135,6 +135,33 @@ impl Transition<'_> {
         self.job_event("service.begun", new.id, &text);
         if before.is_proven() {
             self.begin_serving(new.id);
+        }
+    }
+
+    /// An update fails halfway. Its ready replicas go to `old`, and serve until that has replaced them one by one.
+    pub(super) fn hand_back_replicas(&mut self, failed: &Job, old: &Job) {
+        let (Some(progress), Some(spec)) = (&failed.service, &failed.spec.service) else {
+            return;
+        };
+        // Otherwise the GPUs that the failed replicas leave may not suffice, and the rollback would never end.
+        let has_room = !spec.in_place
+            && equivalent_count(&failed.spec, 1, &old.spec)
+                == equivalent_count(&old.spec, 1, &failed.spec);
+        if self.state.cluster_version < RELEASE_0_5 || !progress.has_passed() || !has_room {
+            return;
+        }
+        let ready = self.state.replicas_of(progress).filter(|job| job.serves());
+        let ready = Vec::from_iter(ready.map(|job| job.id));
+        for id in &ready {
+            if let Some(of) = self.state.job_mut(*id).and_then(|job| job.replica.as_mut()) {
+                (of.service, of.is_outdated) = (old.id, true);
+            }
+        }
+        if let Some(service) = self.service_mut(failed.id) {
+            service.replicas.retain(|id| !ready.contains(id));
+        }
+        if let Some(service) = self.service_mut(old.id) {
+            service.replicas.extend(ready);
         }
     }
 

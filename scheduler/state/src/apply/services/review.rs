@@ -96,6 +96,9 @@ impl Transition<'_> {
             && (before.is_some() || !service.is_proven())
         {
             let why = format!("its replicas do not get ready; {}", service.failure);
+            if let Some((old, _)) = before {
+                self.hand_back_replicas(job, old);
+            }
             return self.give_up(job.id, service.wanted, before.map(|(job, _)| job.id), why);
         }
         let fallback = before.filter(|_| !service.has_passed());

@@ -122,6 +122,22 @@ fn the_old_version_follows_the_load_and_outlives_one_that_never_starts() {
 }
 
 #[test]
+fn an_update_that_fails_halfway_keeps_the_capacity() {
+    let mut script = serving(chat("4", 1, 1));
+    let update = submit(&mut script, chat("4", 1, 2));
+    for (replica, port) in [(7, 21_800), (8, 21_810)] {
+        script.line(&format!(
+            "repeat 1 start {replica} n0: port={port} ; running {replica} ; ready {replica}"
+        ));
+    }
+    let printed = script.line("repeat 1 start 9 n0: ; running 9 ; dead 9 ; exit 9 137");
+    assert!(printed.contains("rolled back"), "{printed}");
+    assert!(script.state.job(JobId(update)).is_none());
+    assert_eq!(settle(&mut script, 10), [(4, 0), (3, 1), (2, 2)]);
+    assert_eq!(Vec::from_iter(routed(&script.state)), [2, 3, 10, 11]);
+}
+
+#[test]
 fn only_an_edit_of_service_level_settings_keeps_the_replicas() {
     type Edit = fn(&mut JobSpec);
     let edits: [(&str, Edit, (usize, usize)); 11] = [
