@@ -22,6 +22,9 @@ const NOT_FOR_OWNER: [&str; 5] = [
     "CERTIFICATE_REVOKED",
 ];
 
+/// `ID-SUBMIT_TIME_MS` of the job or array that a requeued job continues.
+const REQUEUE_OF: &str = "BERTH_REQUEUE_OF";
+
 /// How a job is submitted again.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Rerun {
@@ -88,6 +91,7 @@ pub async fn submit_again(
             ..Inheritance::default()
         })
     });
+    set_first_run(&mut spec, job, fresh);
     let starts = &mut spec.starts;
     (starts.held, starts.begin_ms, starts.workflow) = (held, 0, String::new());
     // If it has run, what it came after was met. Unless that runs again, too, it is not waited for once more.
@@ -114,6 +118,21 @@ pub async fn submit_again(
         (origin.input, origin.terminal) = (None, None);
     }
     Ok((submit_as_owner(client, job.id, &spec).await?, spec))
+}
+
+/// Lets the Python hooks find the checkpoints that a framework has saved without registering them.
+fn set_first_run(spec: &mut JobSpec, ended: &JobView, fresh: bool) {
+    if fresh {
+        spec.env.remove(REQUEUE_OF);
+    } else if spec.service.is_none() && spec.batch.is_none() && spec.pods.is_none() {
+        let id = spec
+            .array
+            .as_ref()
+            .map_or(ended.id, |array| array.whole(ended.id).id);
+        spec.env
+            .entry(REQUEUE_OF.to_owned())
+            .or_insert_with(|| format!("{id}-{}", ended.submitted_ms));
+    }
 }
 
 /// Masters give a job to the name in the caller's certificate, so an admin calls on behalf of the owner. Without a certificate they

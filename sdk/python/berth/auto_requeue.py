@@ -18,9 +18,11 @@ if TYPE_CHECKING:
 PREFIX, SUFFIX = "hpc_ckpt_", ".ckpt"
 
 
-def job_key() -> str:
-    """Identifies the job in files that outlive its cluster. A new cluster counts ids from 1 again."""
-    return f"{os.environ.get('BERTH_JOB_ID', '0')}-{os.environ.get('BERTH_SUBMIT_TIME_MS', '0')}"
+def _run_key() -> str:
+    """The same for a job or an array's element, and for the jobs that continue it through `berth requeue`."""
+    get = os.environ.get
+    first = get("BERTH_REQUEUE_OF") or f"{get('BERTH_ARRAY_ID') or get('BERTH_JOB_ID')}-{get('BERTH_SUBMIT_TIME_MS')}"
+    return f"{first} {get('BERTH_ARRAY_INDEX', '')}"
 
 
 def install() -> None:
@@ -56,8 +58,8 @@ def reserve(proposed: str) -> str:
             with open(f"{directory}/.berth-hpc-{number}", "a+") as file:
                 fcntl.flock(file, fcntl.LOCK_EX)
                 if file.tell() == 0:
-                    file.write(job_key())
-            if _owner(directory, number) == job_key():
+                    file.write(_run_key())
+            if _owner(directory, number) == _run_key():
                 return f"{directory}/{PREFIX}{number}{SUFFIX}"
             number += 1
     except OSError:
@@ -67,7 +69,8 @@ def reserve(proposed: str) -> str:
 def newest_own(directory: str) -> str | None:
     """The job's last checkpoint. One without a recorded owner may be from an attempt under an older agent."""
     numbers = sorted((number for number in map(_number, os.listdir(directory)) if number is not None), reverse=True)
-    owners = [job_key()] if os.environ.get("BERTH_ATTEMPT") == "1" else [job_key(), None]
+    is_first = os.environ.get("BERTH_ATTEMPT") == "1" and "BERTH_REQUEUE_OF" not in os.environ
+    owners = [_run_key()] if is_first else [_run_key(), None]
     own = (number for owner in owners for number in numbers if (_owner(directory, number) or None) == owner)
     return next((f"{directory}/{PREFIX}{number}{SUFFIX}" for number in own), None)
 

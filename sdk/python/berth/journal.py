@@ -16,7 +16,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from .auto_requeue import job_key
 from .formats import _POINTERS
 from .pattern import Pattern
 
@@ -31,6 +30,11 @@ SEALED = "sealed"
 #: A Python process has exited or started another program, which may write without records.
 UNTRACKED = "untracked"
 KEEP_NS = 30 * 86_400 * 10**9
+
+
+def job_key() -> str:
+    """Identifies the job in files that outlive its cluster. A new cluster counts ids from 1 again."""
+    return f"{os.environ.get('BERTH_JOB_ID', '0')}-{os.environ.get('BERTH_SUBMIT_TIME_MS', '0')}"
 
 
 def covers(rest: str, relative: Path) -> bool:

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from . import journal
-from .auto_requeue import job_key
+from .journal import job_key
 from .pattern import Found, Pattern, series
 
 HEARTBEAT_SECONDS = 2.0
