@@ -26,6 +26,8 @@ MPI_SIZES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
 DISTRIBUTED_MODES = ("ACCELERATE_USE_DEEPSPEED", "ACCELERATE_USE_FSDP", "ACCELERATE_USE_MEGATRON_LM")
 FABRIC_PACKAGES = ("lightning.fabric", "lightning_fabric")
 
+_wants_fsdp = False
+
 
 def install() -> None:
     """Waits for the frameworks to be imported."""
@@ -34,6 +36,7 @@ def install() -> None:
     for package in (*FABRIC_PACKAGES, "pytorch_lightning"):
         After(f"{package}.plugins.environments", _hook_lightning).install()
     After("accelerate.state", _hook_accelerate).install()
+    After("transformers.training_args", _hook_training_arguments).install()
 
 
 def _is_unlaunched() -> bool:
@@ -98,6 +101,18 @@ def _delegate_ranks(slurm: Any, local: Any) -> None:
     slurm.detect = staticmethod(lambda: detect() and all(os.environ.get(name, "1") == "1" for name in MPI_SIZES))
 
 
+def _hook_training_arguments(module: ModuleType) -> None:
+    """`Trainer` refuses FSDP without a process group, and sets up its devices before it tells Accelerate of FSDP."""
+    post_init = module.TrainingArguments.__post_init__
+
+    def note_fsdp(self: Any) -> None:
+        global _wants_fsdp
+        _wants_fsdp = bool(getattr(self, "fsdp", None))
+        post_init(self)
+
+    module.TrainingArguments.__post_init__ = note_fsdp
+
+
 def _hook_accelerate(state: ModuleType) -> None:
     """Transformers' `Trainer` asks this state, too, and uses all GPUs through `DataParallel` only if it is not distributed."""
     import functools
@@ -107,7 +122,7 @@ def _hook_accelerate(state: ModuleType) -> None:
     @functools.wraps(init)
     def without_ranks(self: Any, *args: Any, **kwargs: Any) -> None:
         needs_group = kwargs.get("backend") or any(os.environ.get(name, "").lower() == "true" for name in DISTRIBUTED_MODES)
-        if self._shared_state or needs_group or not _is_unlaunched():
+        if self._shared_state or needs_group or _wants_fsdp or not _is_unlaunched():
             init(self, *args, **kwargs)
             return
         for name in RANK_VARIABLES:
