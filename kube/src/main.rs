@@ -66,6 +66,12 @@ struct Args {
     /// A gang is evicted if a bound pod has not started after this long; 0 for no limit
     #[arg(long, value_name = "TIME", default_value_t = Duration::from_millis(Settings::default().start_timeout_ms).into())]
     start_timeout: humantime::Duration,
+    /// Count MIG instances and time-sliced replicas against GPU limits [default: true unless the cluster began before 0.5.0]
+    #[arg(long, value_name = "BOOL")]
+    charge_gpu_slices: Option<bool>,
+    /// Start a PodGroup only once its minResources fit [default: true unless the cluster began before 0.5.0]
+    #[arg(long, value_name = "BOOL")]
+    reserve_min_resources: Option<bool>,
     /// Serve /metrics and /healthz on this address, over HTTP and without authentication
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
@@ -136,6 +142,8 @@ impl Args {
             start_timeout_ms: self.start_timeout.as_millis().try_into().unwrap_or(0),
             topology_labels: [self.topology_label, Settings::default().topology_labels].concat(),
             queue_labels: self.queue_label,
+            charge_gpu_slices: self.charge_gpu_slices,
+            reserve_min_resources: self.reserve_min_resources,
         }
     }
 }

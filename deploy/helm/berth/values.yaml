@@ -67,6 +67,10 @@ bridge:
   leaseDuration: 15s
   # A gang is evicted if a bound pod has not started after this long. Default: 30m. 0s for no limit.
   startTimeout: ""
+  # MIG instances and time-sliced replicas count against GPU limits. Default: true, unless the cluster began before 0.5.0.
+  chargeGpuSlices: null
+  # A PodGroup starts only once its minResources fit. The default is the same.
+  reserveMinResources: null
   # Node labels that name topology domains, ahead of the built-in ones, such as [rack=example.org/rack].
   topologyLabels: []
   # Pod labels that name Berth's queue, such as [kai.scheduler/queue].

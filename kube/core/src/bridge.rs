@@ -58,6 +58,10 @@ pub struct Settings {
     pub queue_labels: Vec<String>,
     /// A gang is evicted if a bound pod has run no container for so long. 0 for never.
     pub start_timeout_ms: u64,
+    /// Whether MIG instances and time-sliced replicas count as GPUs. By default, only on clusters that began with 0.5.0 or later.
+    pub charge_gpu_slices: Option<bool>,
+    /// Whether a PodGroup waits for its `minResources`, with the same default.
+    pub reserve_min_resources: Option<bool>,
 }
 
 impl Default for Settings {
@@ -73,6 +77,8 @@ impl Default for Settings {
                 .into(),
             queue_labels: Vec::new(),
             start_timeout_ms: 1_800_000,
+            charge_gpu_slices: None,
+            reserve_min_resources: None,
         }
     }
 }
@@ -140,6 +146,7 @@ pub struct Bridge {
     /// See [`PodWork::knows_workloads`].
     pub(crate) knows_workloads: bool,
     cluster_version: u32,
+    initial_version: u32,
     /// For jobs that wait for their owner's result: since when no pod of their workload has run.
     pub(crate) silent_ms: BTreeMap<JobId, u64>,
     /// Jobs by namespace and workload.
@@ -395,6 +402,7 @@ impl Bridge {
         self.knows_workloads = work.knows_workloads;
         self.mirror.due.all_nodes |= self.cluster_version != work.cluster_version;
         self.cluster_version = work.cluster_version;
+        self.initial_version = work.initial_version;
         work.jobs.retain(|job| job.cluster == self.settings.cluster);
         let mut jobs = BTreeMap::from_iter(work.jobs.into_iter().map(|job| (job.id, job)));
         if work.is_whole {
@@ -536,6 +544,11 @@ impl Bridge {
     /// True if the masters know owners' results, GPU slices, and what other schedulers use.
     pub(crate) fn has_release_0_5(&self) -> bool {
         self.cluster_version >= RELEASE_0_5
+    }
+
+    /// The value of a setting that is on by default only for clusters that began with 0.5.0 or later.
+    pub(crate) fn is_enabled(&self, setting: Option<bool>) -> bool {
+        setting.unwrap_or(self.initial_version >= RELEASE_0_5)
     }
 
     /// The unfinished job of a pod, and its task there.

@@ -9,7 +9,7 @@ impl Bridge {
     /// Each with advice.
     pub(crate) fn caveats(&self, pod: &Pod) -> Vec<String> {
         let mut caveats = Vec::new();
-        if !self.has_release_0_5()
+        if !self.charges_slices()
             && (self.takes_replicas(pod) || self.settings.has_renamed_replicas(&pod.load.amounts))
         {
             caveats.push("GPU quotas, limits and budgets, since it gets time-sliced or MPS replicas (a ResourceQuota limits those)".into());

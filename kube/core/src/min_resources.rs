@@ -39,6 +39,7 @@ impl Bridge {
     /// What is left of a group's `minResources` beside these pods.
     fn remainder<'p>(&self, id: &GangId, pods: impl IntoIterator<Item = &'p Arc<Pod>>) -> Amounts {
         let group = self.owner(id.kind, &id.namespace, &id.name);
+        let group = group.filter(|_| self.is_enabled(self.settings.reserve_min_resources));
         let Some(group) = group.filter(|group| !group.min_resources.0.is_empty()) else {
             return Amounts::default();
         };

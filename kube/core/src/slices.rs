@@ -26,6 +26,10 @@ impl Settings {
 }
 
 impl Bridge {
+    pub(crate) fn charges_slices(&self) -> bool {
+        self.has_release_0_5() && self.is_enabled(self.settings.charge_gpu_slices)
+    }
+
     /// A node's MIG and VFIO devices under DRA.
     fn slice_devices(&self, node: &String) -> impl Iterator<Item = &Device> {
         self.published(node)
@@ -90,7 +94,7 @@ impl Bridge {
 
     /// The charge for a pod with this selector, whose load has no whole GPUs any more.
     pub(crate) fn slice_milligpu(&self, pod: &Pod, selector: &Selector) -> u32 {
-        if !self.has_release_0_5() {
+        if !self.charges_slices() {
             return 0;
         }
         let nodes = || {

@@ -253,6 +253,9 @@ pub struct PodWork {
     /// Tells a bridge what it may report. 0 from masters before release 0.5.0.
     #[serde(default)]
     pub cluster_version: u32,
+    /// The version with which the cluster began, which selects a bridge's defaults. 0 if that was before release 0.5.0.
+    #[serde(default)]
+    pub initial_version: u32,
 }
 
 /// A job as a bridge needs it.

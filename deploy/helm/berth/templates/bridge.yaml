@@ -24,6 +24,12 @@ container:
     {{- with .startTimeout }}
     - --start-timeout={{ . }}
     {{- end }}
+    {{- if kindIs "bool" .chargeGpuSlices }}
+    - --charge-gpu-slices={{ .chargeGpuSlices }}
+    {{- end }}
+    {{- if kindIs "bool" .reserveMinResources }}
+    - --reserve-min-resources={{ .reserveMinResources }}
+    {{- end }}
     {{- if .metrics }}
     - --metrics={{ include "berth.anyAddress" $ }}:9403
   ports: [{name: metrics, containerPort: 9403}]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_planner::policy::{Proposal, Rest};
-use berth_pods::{Bridge, Kind, Outcome as Answer, Verb};
+use berth_pods::{Bridge, Kind, Outcome as Answer, Settings, Verb};
 use berth_state::command::{LogEntry, ProposalTag};
 use berth_state::{Command, Job, State, query};
 use berth_types::{ApiError, JobId, Outcome, QueueChange};
@@ -22,6 +22,8 @@ pub(crate) struct Cluster {
     pub(crate) outcomes: BTreeMap<JobId, Outcome>,
     /// The API server's. A change here reaches the bridge only at its restart.
     pub(crate) objects: BTreeMap<(Kind, String), Value>,
+    /// These, too.
+    pub(crate) settings: Settings,
     bridge: Bridge,
     version: u64,
     /// The state that the bridge was last told of.
@@ -39,6 +41,7 @@ impl Cluster {
             masters: masters::Lab::new(),
             outcomes: BTreeMap::new(),
             objects: BTreeMap::new(),
+            settings: Settings::default(),
             bridge: Bridge::default(),
             version: 0,
             told: None,
@@ -102,7 +105,7 @@ impl Cluster {
     }
 
     pub(crate) fn restart_bridge(&mut self) {
-        (self.bridge, self.told) = (Bridge::default(), None);
+        (self.bridge, self.told) = (Bridge::new(self.settings.clone()), None);
         for ((kind, _), object) in &self.objects {
             self.bridge.on_object(*kind, object, true);
         }

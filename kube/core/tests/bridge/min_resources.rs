@@ -91,3 +91,14 @@ fn nothing_is_reserved_that_the_pods_request_or_that_can_never_fit() {
         assert_eq!(cluster.job_of("a").spec.min_workers(), 1);
     }
 }
+
+#[test]
+fn an_upgraded_cluster_reserves_only_on_request() {
+    for (setting, started) in [(None, 2), (Some(true), 1)] {
+        let mut cluster = drivers(&json!({ "cpu": "8" }));
+        cluster.masters.state.initial_version = 0;
+        cluster.settings.reserve_min_resources = setting;
+        cluster.restart_bridge();
+        assert_eq!(cluster.settle().len(), started, "{setting:?}");
+    }
+}

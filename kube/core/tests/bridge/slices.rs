@@ -54,3 +54,21 @@ fn a_claimed_mig_device_counts_and_a_nic_does_not() {
         assert_eq!(cluster.settle().len(), admitted, "{driver}");
     }
 }
+
+#[test]
+fn an_upgraded_cluster_charges_slices_only_on_request() {
+    let mig = "nvidia.com/mig-2g.20gb";
+    for (initial_version, setting, admitted) in
+        [(0, None, 2), (0, Some(true), 1), (18, Some(false), 2)]
+    {
+        let mut cluster = Cluster::new(1, json!({ mig: "4" }));
+        cluster.masters.state.initial_version = initial_version;
+        cluster.settings.charge_gpu_slices = setting;
+        cluster.restart_bridge();
+        cluster.limit(1);
+        for name in ["a", "b"] {
+            cluster.pod(name, requesting(json!({ mig: "1" })));
+        }
+        assert_eq!(cluster.settle().len(), admitted, "{setting:?}");
+    }
+}

@@ -127,6 +127,7 @@ fn what_it_is_told() {
         is_whole: true,
         knows_workloads: true,
         cluster_version: 18,
+        initial_version: 17,
         jobs: vec![PodJob {
             id: JobId(2),
             epoch: Epoch(3),

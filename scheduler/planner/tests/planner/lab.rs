@@ -97,6 +97,7 @@ impl Lab {
         Self {
             state: State {
                 cluster_version: CLUSTER_VERSION,
+                initial_version: CLUSTER_VERSION,
                 ..State::new()
             },
             now_ms: START_MS,

@@ -12,6 +12,7 @@ pub fn pod_work(state: &State, before: Option<&State>) -> PodWork {
         is_whole: before.is_none(),
         knows_workloads: state.keeps_requests(),
         cluster_version: state.cluster_version,
+        initial_version: state.initial_version,
         ..PodWork::default()
     };
     let empty = State::default();

@@ -287,6 +287,10 @@ pub struct State {
     /// Deadlines, users and counts. Derived.
     #[serde(skip)]
     pub index: Indexes,
+    /// The cluster version before the first job; 0 if that was below 18. A new default that could break a working site applies only to
+    /// clusters that began with it.
+    #[serde(default)]
+    pub initial_version: u32,
 }
 
 /// Index into [`State::finished_by_class`].

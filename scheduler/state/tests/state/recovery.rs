@@ -109,6 +109,48 @@ fn heir(index: Option<u32>) -> Command {
 }
 
 #[test]
+fn neither_an_upgrade_nor_a_restore_gives_a_used_cluster_new_defaults() {
+    let mut old = after(GUARANTEES_SINCE, [node(1, 1), heir(None)]);
+    let (mut restored, mut new) = (old.clone(), State::new());
+    for state in [&mut old, &mut new] {
+        run(
+            state,
+            Command::SetClusterVersion {
+                version: CLUSTER_VERSION,
+            },
+        );
+    }
+    restored.restore(10);
+    new.restore(10);
+    assert_eq!(
+        [old, restored, new].map(|state| state.initial_version),
+        [0, 0, CLUSTER_VERSION]
+    );
+}
+
+#[test]
+fn an_orphan_holds_a_gpu_that_returns_after_the_restore() {
+    let mut state = after(CLUSTER_VERSION, [node(1, 1)]);
+    state.restore(10);
+    let key = TaskKey {
+        job: JobId(3),
+        epoch: Epoch(1),
+        rank: Rank(0),
+    };
+    run(&mut state, orphan(NodeId(1), key));
+    run(
+        &mut state,
+        Command::RegisterNode {
+            spec: make::node("n1", 10).into(),
+            incarnation: 1,
+        },
+    );
+    assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 1_000);
+    run(&mut state, ended(NodeId(1), key, 0));
+    assert_eq!(state.nodes[&NodeId(1)].gpus[9].reserved, 0);
+}
+
+#[test]
 fn older_masters_never_meet_these_commands() {
     assert_eq!(
         commands().map(|(_, command)| command.since()),

@@ -5,6 +5,7 @@ use berth_types::{MasterId, MasterInfo, NodeId};
 
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
+use crate::command::RELEASE_0_5;
 use crate::records::order::ORDER_SINCE;
 
 impl Transition<'_> {
@@ -77,6 +78,10 @@ impl Transition<'_> {
         if version > self.state.cluster_version {
             let had_ledger = self.state.keeps_ledger();
             let had_order = self.state.cluster_version >= ORDER_SINCE;
+            let is_new = self.state.cluster_version <= 1 || self.state.next_job <= 1;
+            if is_new && version >= RELEASE_0_5 {
+                self.state.initial_version = version;
+            }
             self.state.cluster_version = version;
             if !had_order && version >= ORDER_SINCE {
                 self.state.misses_from = self.state.next_job;
