@@ -100,15 +100,15 @@ pub fn run_time_ms(job: &JobView, now_ms: u64) -> u64 {
 /// GPUs held by the current attempt, or asked for at least.
 pub fn milligpu(job: &JobView) -> u64 {
     match &job.attempt {
-        Some(_) => {
-            let shares = current_workers(job).flat_map(|t| &t.placement.gpus);
-            shares.map(|s| u64::from(s.milligpu)).sum()
-        }
+        Some(_) => current_workers(job)
+            .map(|task| task.placement.milligpu())
+            .sum(),
         None => {
             let groups = job.spec.groups.iter();
             let each = groups.map(|g| {
                 u64::from(job.spec.gpus_of(g, g.min_workers))
                     * u64::from(g.resources.milligpu.min(berth_types::MILLI))
+                    + u64::from(g.min_workers) * u64::from(g.resources.slice_milligpu)
             });
             let service = job.service.as_ref().filter(|_| !job.state.is_final());
             each.sum::<u64>() * service.map_or(1, |service| service.replicas.len() as u64)

@@ -72,3 +72,12 @@ fn an_upgraded_cluster_charges_slices_only_on_request() {
         assert_eq!(cluster.settle().len(), admitted, "{setting:?}");
     }
 }
+
+#[test]
+fn slices_show_as_used_on_a_cluster_without_queues() {
+    let mut cluster = Cluster::new(1, json!({ GPU: "8" }));
+    cluster.pod("a", requesting(json!({ GPU: "1" })));
+    cluster.settle();
+    let queues = berth_state::query::queue_views(&cluster.masters.state, 0);
+    assert_eq!(queues[0].used_milligpu, 500);
+}

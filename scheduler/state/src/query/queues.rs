@@ -25,10 +25,25 @@ pub fn queue_views(state: &State, now_ms: u64) -> Vec<QueueView> {
     let terms = |name: &str| shown_terms(state, name);
     if state.queues.is_empty() {
         let gpus = state.nodes.values().flat_map(|node| &node.gpus);
+        let active = state
+            .active
+            .iter()
+            .take_while(|_| !state.pods.is_empty())
+            .filter_map(|id| state.job(*id));
+        let tasks = active
+            .flat_map(|job| &job.attempt)
+            .flat_map(|attempt| &attempt.tasks);
+        let slices = tasks
+            .filter(|task| !matches!(task.phase, berth_types::TaskPhase::Ended { .. }))
+            .map(|task| task.placement.slice_milligpu);
         return vec![QueueView {
             name: DEFAULT_QUEUE.to_owned(),
             rules: QueueRules::default(),
-            used_milligpu: gpus.map(|gpu| u64::from(gpu.milligpu)).sum(),
+            used_milligpu: gpus
+                .map(|gpu| gpu.milligpu)
+                .chain(slices)
+                .map(u64::from)
+                .sum(),
             pending: state.pending.len() as u64,
             served_per_mille: 1_000,
             terms: terms(DEFAULT_QUEUE),
