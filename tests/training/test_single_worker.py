@@ -50,7 +50,7 @@ class SingleWorker(unittest.TestCase):
     def test_run_job_file_and_shell_match_a_workstation(self) -> None:
         cluster, expected = self.cluster, self.without_berth("workstation", {})
         settings = [f"--set=env.{name}={value}" for name, value in ENV.items()]
-        cluster.berth("run", "-g", "2", *settings, *self.command("run", "rank_variables"), timeout=DEADLINE)
+        cluster.berth("run", "-g", "2", *settings, *self.command("run", "rank_variables", "trainer_fsdp"), timeout=DEADLINE)
         self.assertEqual(self.batches("run"), expected)
 
         # Without Slurm's variables, Lightning takes another path.

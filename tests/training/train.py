@@ -67,14 +67,9 @@ def fabric() -> None:
     Fabric(accelerator="cpu", devices=2, strategy="ddp_fork").launch(loop)
 
 
-def trainer() -> None:
+def training_arguments(**options: object) -> Any:
     from accelerate import PartialState
-    from transformers import Trainer, TrainingArguments
-
-    class Model(torch.nn.Linear):
-        def forward(self, x: torch.Tensor) -> dict[str, Any]:
-            note(args.process_index, args.world_size, x, gpus=args.n_gpu, mode=args.parallel_mode.value)
-            return {"loss": super().forward(x).sum()}
+    from transformers import TrainingArguments
 
     prepare, init = PartialState._prepare_backend, distributed.init_process_group
 
@@ -89,7 +84,23 @@ def trainer() -> None:
         mock.patch("torch.cuda.device_count", return_value=2),
         mock.patch.dict(os.environ, ACCELERATE_TORCH_DEVICE="cpu"),
     ):
-        args = TrainingArguments(f"{sys.argv[1]}.out", per_device_train_batch_size=4, num_train_epochs=1, save_strategy="no", report_to=[])
+        return TrainingArguments(f"{sys.argv[1]}.out", save_strategy="no", report_to=[], **options)
+
+
+def trainer_fsdp() -> None:
+    """`Trainer` refuses FSDP in any other mode."""
+    assert training_arguments(fsdp=True).parallel_mode.value == "distributed"
+
+
+def trainer() -> None:
+    from transformers import Trainer
+
+    class Model(torch.nn.Linear):
+        def forward(self, x: torch.Tensor) -> dict[str, Any]:
+            note(args.process_index, args.world_size, x, gpus=args.n_gpu, mode=args.parallel_mode.value)
+            return {"loss": super().forward(x).sum()}
+
+    args = training_arguments(per_device_train_batch_size=4, num_train_epochs=1)
     assert args.n_gpu == 2, f"Trainer uses {args.n_gpu} of 2 GPUs"
     Trainer(Model(1, 1), args, train_dataset=[{"x": x} for x in SAMPLES]).train()
 
@@ -124,7 +135,7 @@ CASES = {
     "spawn": lambda: torch.multiprocessing.spawn(spawned, nprocs=2),
     "lightning": lambda: lightning_trainer("lightning.pytorch", "auto"),
     "pytorch_lightning": lambda: lightning_trainer("pytorch_lightning", "ddp_fork"),
-    **{case.__name__: case for case in (fabric, trainer, accelerate, accelerate_launched, rank_variables)},
+    **{case.__name__: case for case in (fabric, trainer, trainer_fsdp, accelerate, accelerate_launched, rank_variables)},
 }
 
 
