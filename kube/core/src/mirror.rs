@@ -7,7 +7,7 @@ use berth_types::JobId;
 use serde_json::Value;
 
 use crate::Settings;
-use crate::outcome::Results;
+use crate::outcome::OwnerResults;
 use crate::read::affinity::Term;
 use crate::read::claim::{Claim, DeviceClass, Requests, read_template};
 use crate::read::hints::Hints;
@@ -103,7 +103,7 @@ pub(crate) struct Mirror {
     pub(crate) allocated: Index<DeviceId, Name>,
     pub(crate) volumes: Volumes,
     pub(crate) workloads: BTreeMap<(Kind, Name), Workload>,
-    pub(crate) results: Results,
+    pub(crate) results: OwnerResults,
     /// The selectors of PodDisruptionBudgets.
     pub(crate) budgets: BTreeMap<Name, Terms>,
     /// Everything, and whether the list that is under way has had it.

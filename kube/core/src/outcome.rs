@@ -18,13 +18,13 @@ const RETENTION_MS: u64 = 600_000;
 
 /// The results of owners, by [identity](Workload::identity).
 #[derive(Default)]
-pub(crate) struct Results {
+pub(crate) struct OwnerResults {
     all: BTreeMap<String, OwnerResult>,
     /// Owners that are gone, with the time of the first sweep since.
     deleted_ms: BTreeMap<String, Option<u64>>,
 }
 
-impl Results {
+impl OwnerResults {
     /// An owner has appeared, changed, vanished, or was replaced by another of its name.
     pub(crate) fn update(&mut self, before: Option<&Workload>, now: Option<&Workload>) {
         if let Some(owner) = before {

@@ -58,7 +58,7 @@ impl From<io::Error> for RunError {
 
 /// The result of a run. It has the output even after a timeout.
 #[derive(Debug)]
-pub struct Finished {
+pub struct ProcessOutput {
     /// How the process ended.
     pub status: Result<ExitStatus, RunError>,
     /// What [`Subprocess::stdout`] keeps.
@@ -77,10 +77,10 @@ impl Drop for KillGroupOnDrop {
 
 impl Subprocess<'_> {
     /// Runs `command` until it exits. Background processes that hold its pipes open do not delay the result.
-    pub async fn run(self, command: Command) -> Finished {
+    pub async fn run(self, command: Command) -> ProcessOutput {
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         let status = self.supervise(command, &mut stdout, &mut stderr).await;
-        Finished {
+        ProcessOutput {
             status,
             stdout,
             stderr,

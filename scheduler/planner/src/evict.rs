@@ -30,7 +30,7 @@ impl<'a> Round<'a> {
     ///
     /// Given the round's proposal, jobs whose victims are slow to end may [`bypass`] them.
     pub(crate) fn start_reserved(&mut self, proposal: Option<&Proposal>) {
-        let mut rivals = proposal.map(bypass::Rivals::new);
+        let mut rivals = proposal.map(bypass::CompetingStarts::new);
         let state = &self.view.state;
         for (id, reservation) in &state.reservations {
             let Some(job) = state.jobs.get(id).filter(|job| job.is_pending()) else {

@@ -37,7 +37,7 @@ use berth_state::operations::InstancePhase;
 use berth_state::{Node, NodeShape, State};
 use leaving::Leaving;
 use members::{Members, Roster};
-use records::Records;
+use records::PendingInstanceRecords;
 use spare::LocalCheckpoints;
 
 /// Why a node drains that its pool does not need.
@@ -97,7 +97,7 @@ pub(super) struct Pools {
     targets: BTreeMap<String, u32>,
     /// Launches in progress, by node name.
     coming: BTreeMap<String, Launch>,
-    pub(super) records: Records,
+    pub(super) records: PendingInstanceRecords,
     leaving: Leaving,
     /// One for each configured pool, by name.
     rosters: BTreeMap<String, Roster>,
@@ -175,7 +175,7 @@ impl Pools {
             shown: BTreeMap::new(),
             targets: BTreeMap::new(),
             coming: BTreeMap::new(),
-            records: Records::default(),
+            records: PendingInstanceRecords::default(),
             leaving: Leaving::default(),
             refusals: BTreeMap::new(),
             seen: BTreeMap::new(),

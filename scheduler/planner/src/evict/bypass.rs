@@ -19,13 +19,13 @@ use crate::{JobIndex, Plan};
 const VACATING_MS: u64 = 10_000;
 
 /// What pending jobs would get if every preemptor kept waiting.
-pub(super) struct Rivals<'p> {
+pub(super) struct CompetingStarts<'p> {
     proposal: &'p Proposal,
     /// Planned only once a preemptor has found free resources.
     trial: Option<Plan>,
 }
 
-impl<'p> Rivals<'p> {
+impl<'p> CompetingStarts<'p> {
     pub(super) fn new(proposal: &'p Proposal) -> Self {
         Self {
             proposal,
@@ -40,7 +40,7 @@ impl<'a> Round<'a> {
         &mut self,
         job: &'a Job,
         reservation: &Reservation,
-        rivals: &mut Rivals<'_>,
+        rivals: &mut CompetingStarts<'_>,
     ) -> Option<()> {
         let is_due = reservation.since_ms + VACATING_MS <= self.view.now_ms;
         if !is_due || !self.view.state.may_bypass(reservation) || self.is_spent() {

@@ -70,7 +70,7 @@ struct Pace {
     balancing: BTreeSet<Rank>,
     /// New parts that are not in force yet.
     coming: Option<Coming>,
-    splits: splits::Splits,
+    splits: splits::BatchSplitProgress,
     /// The step at which it was last found to be slowed down, and when that was heard of.
     slow_from: (u64, u64),
     /// What slow ranks cost is booked up to here.
@@ -101,7 +101,7 @@ impl Paces {
             hang: None,
             balancing: BTreeSet::new(),
             coming: None,
-            splits: splits::Splits::default(),
+            splits: splits::BatchSplitProgress::default(),
             slow_from: (0, now_ms),
             booked_ms: now_ms,
         };

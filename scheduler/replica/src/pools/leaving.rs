@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{PATIENCE_MS, Records, is_absent, pause_ms};
+use super::{PATIENCE_MS, PendingInstanceRecords, is_absent, pause_ms};
 use berth_state::State;
 use berth_state::operations::InstancePhase;
 
@@ -79,7 +79,7 @@ impl Leaving {
     pub(super) fn ask(
         &mut self,
         pool: &str,
-        records: &Records,
+        records: &PendingInstanceRecords,
         state: &State,
         now_ms: u64,
     ) -> Vec<String> {

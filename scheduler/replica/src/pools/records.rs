@@ -11,9 +11,9 @@ use crate::leader::Leader;
 
 /// How many records of each instance are proposed and not applied yet.
 #[derive(Default)]
-pub(crate) struct Records(BTreeMap<String, u32>);
+pub(crate) struct PendingInstanceRecords(BTreeMap<String, u32>);
 
-impl Records {
+impl PendingInstanceRecords {
     /// True if any later leader will find the instance in this phase, or the cluster version is too low to record it.
     pub(super) fn has(&self, state: &State, name: &str, phase: InstancePhase) -> bool {
         state.cluster_version < RELEASE_0_5

@@ -120,7 +120,7 @@ pub(crate) struct World<'p> {
     /// One of the next steps of an operation costs the leader its office.
     interrupts: bool,
     pool: pool::Pool,
-    restore: restore::Restore,
+    restore: restore::RestoreProgress,
     /// Index by which the newest change of members was applied.
     pub(crate) members_changed: u64,
     /// Phase 2, once it has begun.

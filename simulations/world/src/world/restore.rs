@@ -19,7 +19,7 @@ const OUTAGE_MS: u64 = 3_500;
 const TERM: u64 = 1_000;
 
 #[derive(Default)]
-pub(super) struct Restore {
+pub(super) struct RestoreProgress {
     backup: Option<State>,
     /// When the new masters start. Stays set, since a run has one restore at most.
     due_ms: Option<u64>,

@@ -13,7 +13,7 @@ use crate::leader::Leader;
 
 /// How far an attempt's newest split has come.
 #[derive(Default)]
-pub(super) struct Splits {
+pub(super) struct BatchSplitProgress {
     pub(super) unproposed: Option<BatchSplit>,
     /// Identifies the split that `sessions` have.
     from_step: u64,
