@@ -37,6 +37,8 @@ def install() -> None:
         After(f"{package}.plugins.environments", _hook_lightning).install()
     After("accelerate.state", _hook_accelerate).install()
     After("transformers.training_args", _hook_training_arguments).install()
+    After("transformers.modeling_utils", _hook_device_map).install()
+    After("ultralytics.utils", _hook_ultralytics).install()
 
 
 def _is_unlaunched() -> bool:
@@ -46,6 +48,24 @@ def _is_unlaunched() -> bool:
     distributed = sys.modules.get("torch.distributed")
     has_group = distributed is not None and distributed.is_available() and distributed.is_initialized()
     return not has_group and not any(name in os.environ for name in LAUNCHER_VARIABLES)
+
+
+def _without_ranks(function: Callable[..., object]) -> Callable[..., object]:
+    """Wraps a function so that Berth's rank variables are unset while it runs."""
+    import functools
+
+    @functools.wraps(function)
+    def call(*args: object, **kwargs: object) -> object:
+        hidden = RANK_VARIABLES if _is_unlaunched() else {}
+        for name in hidden:
+            os.environ.pop(name, None)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            for name, value in hidden.items():
+                os.environ.setdefault(name, value)
+
+    return call
 
 
 def _correct_inherited_rank() -> None:
@@ -101,6 +121,31 @@ def _delegate_ranks(slurm: Any, local: Any) -> None:
     slurm.detect = staticmethod(lambda: detect() and all(os.environ.get(name, "1") == "1" for name in MPI_SIZES))
 
 
+def _hook_ultralytics(utils: Any) -> None:
+    """Before it learned to check `WORLD_SIZE`, Ultralytics took any `RANK` for a process group, and started no processes."""
+
+    def hook_trainer(module: ModuleType) -> None:
+        for name in ("__init__", "train"):
+            setattr(module.BaseTrainer, name, _without_ranks(getattr(module.BaseTrainer, name)))
+
+    if utils.RANK == 0 and _is_unlaunched():
+        utils.RANK = utils.LOCAL_RANK = -1
+        After("ultralytics.engine.trainer", hook_trainer).install()
+
+
+def _hook_device_map(module: ModuleType) -> None:
+    """With `WORLD_SIZE`, these versions turn `device_map="auto"` into tensor parallelism, which loads the whole model on one GPU."""
+    if not sys.modules["transformers"].__version__.startswith(("4.51.", "4.52.", "4.53.")):
+        return
+    load = module.PreTrainedModel.from_pretrained.__func__
+
+    def from_pretrained(*args: object, **kwargs: object) -> object:
+        return (_without_ranks(load) if kwargs.get("device_map") == "auto" else load)(*args, **kwargs)
+
+    from_pretrained.__doc__ = load.__doc__
+    module.PreTrainedModel.from_pretrained = classmethod(from_pretrained)
+
+
 def _hook_training_arguments(module: ModuleType) -> None:
     """`Trainer` refuses FSDP without a process group, and sets up its devices before it tells Accelerate of FSDP."""
     post_init = module.TrainingArguments.__post_init__
@@ -120,21 +165,15 @@ def _hook_accelerate(state: ModuleType) -> None:
     init = state.PartialState.__init__
 
     @functools.wraps(init)
-    def without_ranks(self: Any, *args: Any, **kwargs: Any) -> None:
+    def init_state(self: Any, *args: Any, **kwargs: Any) -> None:
         needs_group = kwargs.get("backend") or any(os.environ.get(name, "").lower() == "true" for name in DISTRIBUTED_MODES)
         if self._shared_state or needs_group or _wants_fsdp or not _is_unlaunched():
             init(self, *args, **kwargs)
             return
-        for name in RANK_VARIABLES:
-            os.environ.pop(name, None)
-        try:
-            init(self, *args, **kwargs)
-        finally:
-            for name, value in RANK_VARIABLES.items():
-                os.environ.setdefault(name, value)
+        _without_ranks(init)(self, *args, **kwargs)
         _create_group_on_demand()
 
-    state.PartialState.__init__ = without_ranks
+    state.PartialState.__init__ = init_state
 
 
 def _create_group_on_demand() -> None:
