@@ -69,3 +69,21 @@ proptest! {
         prop_assert_eq!(refused, CommandResult::Rejected(Rejection::KeyMalformed(key)));
     }
 }
+
+#[test]
+fn specs_have_the_hashes_that_0_4_0_gave_them() {
+    let mut spec = berth_types::JobSpec {
+        groups: vec![berth_types::GroupSpec::default()],
+        service: Some(Default::default()),
+        ..Default::default()
+    };
+    let service = berth_state::codec::spec_hash(&spec);
+    spec.pods = Some(Default::default());
+    assert_eq!(
+        [service, berth_state::codec::spec_hash(&spec)],
+        [
+            0x6e7d_c719_6f23_7ada_d3fd_bb2b_cfa2_4724,
+            0x9683_f324_0b14_7152_dfa4_35f0_33fc_74f5
+        ]
+    );
+}

@@ -279,6 +279,7 @@ fn a_bridge_is_told_what_has_changed() {
         PodWork {
             knows_workloads: true,
             cluster_version: CLUSTER_VERSION,
+            initial_version: CLUSTER_VERSION,
             ..PodWork::default()
         }
     );
