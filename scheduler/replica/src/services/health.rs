@@ -1,7 +1,7 @@
 //! What requests show of a replica's health: one that fails them is restarted, a version that fails them is rolled back, and one that
 //! is only too busy for its liveness probe may finish them.
 
-use berth_state::command::{Command, REQUESTS_SINCE, ServiceOrder};
+use berth_state::command::{Command, RELEASE_0_5, REQUESTS_SINCE, ServiceOrder};
 use berth_state::{Job, ServiceProgress};
 use berth_types::{Readiness, ServiceName};
 
@@ -14,6 +14,8 @@ const RESTART_AT: u32 = 3;
 /// Meanwhile, the other replicas must have answered so many requests, and failed at most one in so many. Otherwise the requests or a
 /// dependency may be at fault.
 const WITNESSES: (u64, u64) = (5, 10);
+/// Without such witnesses, one replica is replaced at this ejection, after a minute of failed probes.
+const REPLACE_AT: u32 = 6;
 /// A canary passes after so many successes, and is rolled back at this ejection.
 const CANARY: (u64, u32) = (3, 2);
 /// It also passes after so long without a failure if it has a success or there is no traffic, and after so long in any case.
@@ -86,6 +88,7 @@ impl Leader<'_> {
                     .extend((service.is_canary).then_some(ServiceOrder::SetCanary(job.id, false)));
             }
             orders.extend(self.outliers(&replicas));
+            orders.extend(self.replacement_in_outage(&replicas));
         }
         for order in orders {
             self.proposals.push(Command::Serve(order), None);
@@ -138,6 +141,20 @@ impl Leader<'_> {
             )
         });
         outliers.collect()
+    }
+
+    /// If all replicas have stopped answering, a new one shows whether they are at fault. If it never answers either, no more follow.
+    fn replacement_in_outage(&self, replicas: &[&Job]) -> Option<ServiceOrder> {
+        let has_stopped_answering = |job: &&Job| {
+            let outcome = self.services.outcomes.of(job);
+            outcome.is_some_and(|one| {
+                one.succeeded > 0 && one.is_failing() && one.ejections >= REPLACE_AT
+            }) && job.serves()
+                && self.state.why_to_leave(job).is_none()
+        };
+        let is_due =
+            self.state.initial_version >= RELEASE_0_5 && replicas.iter().all(has_stopped_answering);
+        is_due.then_some(ServiceOrder::Replace(replicas.first()?.id))
     }
 
     /// A version that takes over under traffic has to answer requests first, and is rolled back if it only fails them.

@@ -156,6 +156,17 @@ fn a_replica_that_fails_alone_is_restarted_and_none_if_all_do() {
 }
 
 #[test]
+fn a_service_that_has_stopped_answering_gets_one_new_replica() {
+    for (count, expected) in [(1, &[(3, 1)][..]), (2, &[(3, 1), (4, 1)])] {
+        let mut site = Site::new();
+        site.submit("chat", (count, count), 1);
+        site.pass(3, works);
+        site.pass(30, |one| (one.failed, one.ejections) = (1, 6));
+        assert_eq!(site.ready(), expected);
+    }
+}
+
+#[test]
 fn a_version_that_is_ready_and_fails_its_requests_is_rolled_back() {
     let mut site = Site::new();
     site.submit("chat", (1, 1), 1);
