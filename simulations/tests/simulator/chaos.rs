@@ -37,25 +37,27 @@ fn invariants_hold_in_twenty_seeds() {
 }
 
 mod full_size {
+    use super::*;
+
     /// Seed 199 has a gang of 1,024. `make soak` runs a thousand new seeds.
     #[test]
     fn invariants_hold_in_a_hundred_and_fifty_seeds() {
-        let totals = super::assert_invariants_hold(100, 150);
+        let totals = assert_invariants_hold(100, 150);
         // A swarm that injects nothing proves nothing.
         assert!(totals.faults.len() >= 15, "{:?}", totals.faults);
         assert!(totals.jobs_completed > 1_000 && totals.jobs_restarted > 100);
         assert!(totals.elections > 600 && totals.snapshots > 100);
     }
-}
 
-#[test]
-fn the_hash_does_not_depend_on_threads() {
-    let hash = |jobs| {
-        let options = ChaosOptions {
-            jobs,
-            ..options(500, 6)
+    #[test]
+    fn the_hash_does_not_depend_on_threads() {
+        let hash = |jobs| {
+            let options = ChaosOptions {
+                jobs,
+                ..options(500, 6)
+            };
+            Totals::of(&chaos::run(&options, true)).hash
         };
-        Totals::of(&chaos::run(&options, true)).hash
-    };
-    assert_eq!(hash(1), hash(3));
+        assert_eq!(hash(1), hash(3));
+    }
 }

@@ -2,50 +2,54 @@
 
 use std::process::Command;
 
-#[test]
-fn loans_are_the_gain_on_an_empty_cluster_and_without_them_there_is_none() {
-    let folder = tempfile::tempdir().unwrap();
-    let cluster =
-        "[gpu_models.a]\n[[pools]]\nname = 'p'\ngpu = 'a'\nnodes = 4\ngpus_per_node = 2\n";
-    let jobs = (0..4).map(|job| format!("{job},{},u,f,1,3600,completed,0\n", job * 7_200));
-    let jobs = format!(
-        "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n{}",
-        String::from_iter(jobs)
-    );
-    std::fs::write(folder.path().join("c.toml"), cluster).unwrap();
-    std::fs::write(folder.path().join("jobs.csv"), jobs).unwrap();
-    let report = |growing: &str| {
-        let line = "gains --format berth-csv --trace jobs.csv --cluster c.toml --report r.md --changes in-place --restart-cost 1s --growing";
-        let mut command = Command::new(env!("CARGO_BIN_EXE_berth-sim"));
-        let done = command
-            .args(line.split(' '))
-            .arg(growing)
-            .current_dir(&folder)
-            .output()
-            .unwrap();
-        assert!(done.status.success(), "{done:?}");
-        std::fs::read_to_string(folder.path().join("r.md")).unwrap()
-    };
-    let lent = report("100");
-    assert!(
-        lent.contains("| 27 % less latency | 37 % | met |"),
-        "{lent}"
-    );
-    assert!(
-        lent.contains("| 3 to 12 times the speed of one node | - | not measured"),
-        "{lent}"
-    );
-    assert!(lent.contains("r-load.svg") && folder.path().join("r-load.svg").exists());
-    let fixed = report("0");
-    let percent = |claim: &str| {
-        let row = fixed.lines().find(|line| line.contains(claim)).unwrap();
-        let cell = row.split('|').nth(2).unwrap();
-        cell.trim_end_matches("% ").trim().parse::<i32>().unwrap()
-    };
-    assert!(percent("less time for a search") > 70, "{fixed}");
-    assert!(percent("stops trials early").abs() < 15, "{fixed}");
-    assert!(
-        fixed.contains("| 27 % less latency | 0 % | falls short |"),
-        "{fixed}"
-    );
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn loans_are_the_gain_on_an_empty_cluster_and_without_them_there_is_none() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster =
+            "[gpu_models.a]\n[[pools]]\nname = 'p'\ngpu = 'a'\nnodes = 4\ngpus_per_node = 2\n";
+        let jobs = (0..4).map(|job| format!("{job},{},u,f,1,3600,completed,0\n", job * 7_200));
+        let jobs = format!(
+            "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n{}",
+            String::from_iter(jobs)
+        );
+        std::fs::write(folder.path().join("c.toml"), cluster).unwrap();
+        std::fs::write(folder.path().join("jobs.csv"), jobs).unwrap();
+        let report = |growing: &str| {
+            let line = "gains --format berth-csv --trace jobs.csv --cluster c.toml --report r.md --changes in-place --restart-cost 1s --growing";
+            let mut command = Command::new(env!("CARGO_BIN_EXE_berth-sim"));
+            let done = command
+                .args(line.split(' '))
+                .arg(growing)
+                .current_dir(&folder)
+                .output()
+                .unwrap();
+            assert!(done.status.success(), "{done:?}");
+            std::fs::read_to_string(folder.path().join("r.md")).unwrap()
+        };
+        let lent = report("100");
+        assert!(
+            lent.contains("| 27 % less latency | 37 % | met |"),
+            "{lent}"
+        );
+        assert!(
+            lent.contains("| 3 to 12 times the speed of one node | - | not measured"),
+            "{lent}"
+        );
+        assert!(lent.contains("r-load.svg") && folder.path().join("r-load.svg").exists());
+        let fixed = report("0");
+        let percent = |claim: &str| {
+            let row = fixed.lines().find(|line| line.contains(claim)).unwrap();
+            let cell = row.split('|').nth(2).unwrap();
+            cell.trim_end_matches("% ").trim().parse::<i32>().unwrap()
+        };
+        assert!(percent("less time for a search") > 70, "{fixed}");
+        assert!(percent("stops trials early").abs() < 15, "{fixed}");
+        assert!(
+            fixed.contains("| 27 % less latency | 0 % | falls short |"),
+            "{fixed}"
+        );
+    }
 }

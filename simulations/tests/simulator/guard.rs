@@ -237,26 +237,6 @@ fn adverse() -> Vec<(&'static str, Network)> {
     ]
 }
 
-#[test]
-fn whatever_the_weights_jobs_are_as_well_off_as_under_the_heuristic() {
-    let setting = setting(JOBS);
-    let mut watcher = Watcher(flow(), Gathered::default());
-    let plain = run(&setting, &mut watcher, &mut unwatched).expect("it runs");
-    let (usual, expected_s) = (watcher.1.usual(), mean_jct_s(&plain));
-    let mut worst = 0.0;
-    for (name, network) in adverse() {
-        let outcome = live(&setting, network, &usual);
-        let ratio = mean_jct_s(&outcome) / expected_s;
-        let (tally, demotion) = (&outcome.learned, &outcome.demotion);
-        println!("{name}: {ratio:.4} of the heuristic's mean JCT; {tally:?}; {demotion:?}");
-        worst = f64::max(worst, ratio);
-        if ["inverted", "no numbers"].contains(&name) {
-            assert!(demotion.is_some(), "{name} keeps its say: {tally:?}");
-        }
-    }
-    assert!(worst < 1.02, "{worst}");
-}
-
 /// Nobody stands between the network and the planner here. `DECISIONS` makes it longer.
 #[test]
 fn decisions_by_weights_against_it_break_nothing() {
@@ -295,4 +275,28 @@ fn decisions_by_weights_against_it_break_nothing() {
         }
     }
     println!("{decisions} decisions, {jobs} starts, no invariant broken, every job ended");
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn whatever_the_weights_jobs_are_as_well_off_as_under_the_heuristic() {
+        let setting = setting(JOBS);
+        let mut watcher = Watcher(flow(), Gathered::default());
+        let plain = run(&setting, &mut watcher, &mut unwatched).expect("it runs");
+        let (usual, expected_s) = (watcher.1.usual(), mean_jct_s(&plain));
+        let mut worst = 0.0;
+        for (name, network) in adverse() {
+            let outcome = live(&setting, network, &usual);
+            let ratio = mean_jct_s(&outcome) / expected_s;
+            let (tally, demotion) = (&outcome.learned, &outcome.demotion);
+            println!("{name}: {ratio:.4} of the heuristic's mean JCT; {tally:?}; {demotion:?}");
+            worst = f64::max(worst, ratio);
+            if ["inverted", "no numbers"].contains(&name) {
+                assert!(demotion.is_some(), "{name} keeps its say: {tally:?}");
+            }
+        }
+        assert!(worst < 1.02, "{worst}");
+    }
 }

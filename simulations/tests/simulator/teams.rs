@@ -200,11 +200,6 @@ fn assert_models_are_fair(policy: &str) {
 }
 
 #[test]
-fn each_team_gets_its_share_whatever_the_sizes_of_its_jobs() {
-    assert_tree_is_fair("fifo", Jobs::MixedSizes);
-}
-
-#[test]
 fn a_limit_is_shared_by_weight_and_a_spent_budget_leaves_its_share_to_the_sibling() {
     assert_limit_and_budget("fifo");
 }
@@ -223,5 +218,14 @@ mod long {
         assert_tree_is_fair("learned", Jobs::MixedSizes);
         assert_limit_and_budget("learned");
         assert_models_are_fair("learned");
+    }
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn each_team_gets_its_share_whatever_the_sizes_of_its_jobs() {
+        assert_tree_is_fair("fifo", Jobs::MixedSizes);
     }
 }

@@ -96,24 +96,6 @@ fn nobody_gets_gpus_that_there_are_no_cpus_for() {
 }
 
 #[test]
-fn work_that_nobody_saved_is_not_thrown_away_for_shorter_jobs() {
-    for policy in ["flow", "learned"] {
-        for saves in [true, false] {
-            let mut master = under(policy, &[4]);
-            master.saves = saves;
-            let long = master.submit(gang("gpt", 4, 4));
-            master.run(3_600_000);
-            let mut short = gang("eval", 1, 1);
-            short.expected_ms = 300_000;
-            master.submit(short);
-            master.run(1_200_000);
-            let expected = if saves { 0 } else { 4 };
-            assert_eq!(master.workers(long), expected, "{policy}, saves: {saves}");
-        }
-    }
-}
-
-#[test]
 fn as_many_jobs_run_as_there_are_cpus_for() {
     for policy in ["flow", "learned"] {
         let mut master = under(policy, &[4]);
@@ -124,5 +106,27 @@ fn as_many_jobs_run_as_there_are_cpus_for() {
         master.run(130_000);
         let running = jobs.map(|job| master.workers(job)).iter().sum::<usize>();
         assert_eq!(running, 3, "{policy}");
+    }
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn work_that_nobody_saved_is_not_thrown_away_for_shorter_jobs() {
+        for policy in ["flow", "learned"] {
+            for saves in [true, false] {
+                let mut master = under(policy, &[4]);
+                master.saves = saves;
+                let long = master.submit(gang("gpt", 4, 4));
+                master.run(3_600_000);
+                let mut short = gang("eval", 1, 1);
+                short.expected_ms = 300_000;
+                master.submit(short);
+                master.run(1_200_000);
+                let expected = if saves { 0 } else { 4 };
+                assert_eq!(master.workers(long), expected, "{policy}, saves: {saves}");
+            }
+        }
     }
 }

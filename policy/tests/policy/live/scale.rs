@@ -39,42 +39,6 @@ fn visits_per_end(nodes: u64, waiting: usize) -> u64 {
     (visits + checks) / ENDS
 }
 
-#[test]
-fn one_end_costs_about_the_same_on_ten_times_the_cluster() {
-    assert!(visits_per_end(1_000, 10_000) <= 3 * visits_per_end(100, 1_000));
-}
-
-/// An audited planner panics otherwise.
-#[test]
-fn a_warm_planner_makes_the_plans_of_a_fresh_one() {
-    for reviews_from in [0, usize::MAX] {
-        let mut busy = Busy::new(20, Planner::with_reviews(reviews_from).audited(true));
-        let mut reviewer = Reviewer::new(default_policy());
-        busy.warm_up(300, |_, _| {});
-        let (mut evictions, mut promises) = (0, 0);
-        for number in 0..60 {
-            (0..3).for_each(|_| busy.end_one());
-            busy.submit();
-            // Long enough in all for jobs to become overdue, and to reach their time limits.
-            busy.tick(290_000);
-            let mut count = |plan: &Plan| {
-                evictions += plan.stats.evictions;
-                promises += usize::from(plan.reservation.is_some());
-            };
-            busy.round(
-                |planner, view| {
-                    if number % 3 == 0 {
-                        review(&mut reviewer, planner, view)
-                    }
-                },
-                &mut count,
-            );
-            while busy.round(|_, _| {}, &mut count).is_some() {}
-        }
-        assert!(evictions > 0 && promises > 0, "{evictions} {promises}");
-    }
-}
-
 mod full_size {
     use super::*;
 
@@ -83,5 +47,41 @@ mod full_size {
         let (small, large) = (visits_per_end(100, 1_000), visits_per_end(10_000, 100_000));
         println!("{small} visits on 100 nodes, {large} on 10,000");
         assert!(large <= 3 * small);
+    }
+
+    #[test]
+    fn one_end_costs_about_the_same_on_ten_times_the_cluster() {
+        assert!(visits_per_end(1_000, 10_000) <= 3 * visits_per_end(100, 1_000));
+    }
+
+    /// An audited planner panics otherwise.
+    #[test]
+    fn a_warm_planner_makes_the_plans_of_a_fresh_one() {
+        for reviews_from in [0, usize::MAX] {
+            let mut busy = Busy::new(20, Planner::with_reviews(reviews_from).audited(true));
+            let mut reviewer = Reviewer::new(default_policy());
+            busy.warm_up(300, |_, _| {});
+            let (mut evictions, mut promises) = (0, 0);
+            for number in 0..60 {
+                (0..3).for_each(|_| busy.end_one());
+                busy.submit();
+                // Long enough in all for jobs to become overdue, and to reach their time limits.
+                busy.tick(290_000);
+                let mut count = |plan: &Plan| {
+                    evictions += plan.stats.evictions;
+                    promises += usize::from(plan.reservation.is_some());
+                };
+                busy.round(
+                    |planner, view| {
+                        if number % 3 == 0 {
+                            review(&mut reviewer, planner, view)
+                        }
+                    },
+                    &mut count,
+                );
+                while busy.round(|_, _| {}, &mut count).is_some() {}
+            }
+            assert!(evictions > 0 && promises > 0, "{evictions} {promises}");
+        }
     }
 }

@@ -181,53 +181,6 @@ fn no_file_can_be_cut_short_unnoticed() {
 }
 
 #[test]
-fn no_file_can_be_overwritten_or_removed_unnoticed() {
-    for backend in BACKENDS {
-        let whole = tempfile::tempdir().unwrap();
-        let model = killed(backend, 600, whole.path());
-        for file in files_in(whole.path()) {
-            let length = fs::metadata(&file).unwrap().len();
-            let name = file.strip_prefix(whole.path()).unwrap();
-            let mut damages: Vec<(String, u64, Vec<u8>)> = Vec::new();
-            for part in 0..8 {
-                let at = length * part / 8;
-                damages.push((
-                    format!("zeros at {at}"),
-                    at,
-                    vec![0; 512.min((length - at) as usize)],
-                ));
-                damages.push((
-                    format!("noise at {at}"),
-                    at,
-                    vec![0xa5; 16.min((length - at) as usize)],
-                ));
-            }
-            damages.push(("all zeros".to_owned(), 0, vec![0; length as usize]));
-            for (damage, at, bytes) in damages {
-                let dir = tempfile::tempdir().unwrap();
-                copy_dir(whole.path(), dir.path());
-                let target = OpenOptions::new()
-                    .write(true)
-                    .open(dir.path().join(name))
-                    .unwrap();
-                target.write_all_at(&bytes, at).unwrap();
-                let what = format!("{damage} in {} ({})", name.display(), backend.name());
-                all_or_corrupt(dir.path(), backend, &model, &what);
-            }
-            let dir = tempfile::tempdir().unwrap();
-            copy_dir(whole.path(), dir.path());
-            fs::remove_file(dir.path().join(name)).unwrap();
-            all_or_corrupt(
-                dir.path(),
-                backend,
-                &model,
-                &format!("{} removed ({})", name.display(), backend.name()),
-            );
-        }
-    }
-}
-
-#[test]
 fn a_torn_last_record_that_was_never_acknowledged_is_no_damage() {
     for backend in BACKENDS {
         let before = tempfile::tempdir().unwrap();
@@ -304,5 +257,56 @@ fn a_creation_that_was_cut_short_starts_over() {
             matches!(refused, Err(StoreError::Corrupt { .. })),
             "{refused:?}"
         );
+    }
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn no_file_can_be_overwritten_or_removed_unnoticed() {
+        for backend in BACKENDS {
+            let whole = tempfile::tempdir().unwrap();
+            let model = killed(backend, 600, whole.path());
+            for file in files_in(whole.path()) {
+                let length = fs::metadata(&file).unwrap().len();
+                let name = file.strip_prefix(whole.path()).unwrap();
+                let mut damages: Vec<(String, u64, Vec<u8>)> = Vec::new();
+                for part in 0..8 {
+                    let at = length * part / 8;
+                    damages.push((
+                        format!("zeros at {at}"),
+                        at,
+                        vec![0; 512.min((length - at) as usize)],
+                    ));
+                    damages.push((
+                        format!("noise at {at}"),
+                        at,
+                        vec![0xa5; 16.min((length - at) as usize)],
+                    ));
+                }
+                damages.push(("all zeros".to_owned(), 0, vec![0; length as usize]));
+                for (damage, at, bytes) in damages {
+                    let dir = tempfile::tempdir().unwrap();
+                    copy_dir(whole.path(), dir.path());
+                    let target = OpenOptions::new()
+                        .write(true)
+                        .open(dir.path().join(name))
+                        .unwrap();
+                    target.write_all_at(&bytes, at).unwrap();
+                    let what = format!("{damage} in {} ({})", name.display(), backend.name());
+                    all_or_corrupt(dir.path(), backend, &model, &what);
+                }
+                let dir = tempfile::tempdir().unwrap();
+                copy_dir(whole.path(), dir.path());
+                fs::remove_file(dir.path().join(name)).unwrap();
+                all_or_corrupt(
+                    dir.path(),
+                    backend,
+                    &model,
+                    &format!("{} removed ({})", name.display(), backend.name()),
+                );
+            }
+        }
     }
 }

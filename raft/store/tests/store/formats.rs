@@ -87,28 +87,6 @@ fn opener() {
 }
 
 #[test]
-fn a_store_is_taken_over_wherever_that_was_cut_short() {
-    let open_once = |dir: &Path, disk: &Disk, syncs: u32| {
-        let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["formats::opener", "--exact"]).env(DIR, dir);
-        disk.hold_for(&mut command, syncs).unwrap();
-        command.output().unwrap().status.success()
-    };
-    for syncs in 0.. {
-        let place = unpack();
-        let dir = place.path().join("sled-stopped");
-        let disk = Disk::new(&dir, &place.path().join("synced")).unwrap();
-        let is_over = open_once(&dir, &disk, syncs);
-        disk.cut(syncs.into()).unwrap();
-        assert!(open_once(&dir, &disk, u32::MAX), "cut at sync {syncs}");
-        if is_over {
-            assert!(syncs > 5, "{syncs}");
-            break;
-        }
-    }
-}
-
-#[test]
 fn what_sled_left_behind_when_it_was_killed_at_its_start_is_repaired() {
     let place = unpack();
     let dir = place.path().join("sled-killed");
@@ -128,4 +106,30 @@ fn what_sled_left_behind_when_it_was_killed_at_its_start_is_repaired() {
     fs::write(sled.join("snap.0000000000000000.generating"), b"short").unwrap();
     let (recovered, _store, history) = open(&dir, Backend::Sled, options()).unwrap();
     check(&recovered, &*history, 300);
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn a_store_is_taken_over_wherever_that_was_cut_short() {
+        let open_once = |dir: &Path, disk: &Disk, syncs: u32| {
+            let mut command = Command::new(std::env::current_exe().unwrap());
+            command.args(["formats::opener", "--exact"]).env(DIR, dir);
+            disk.hold_for(&mut command, syncs).unwrap();
+            command.output().unwrap().status.success()
+        };
+        for syncs in 0.. {
+            let place = unpack();
+            let dir = place.path().join("sled-stopped");
+            let disk = Disk::new(&dir, &place.path().join("synced")).unwrap();
+            let is_over = open_once(&dir, &disk, syncs);
+            disk.cut(syncs.into()).unwrap();
+            assert!(open_once(&dir, &disk, u32::MAX), "cut at sync {syncs}");
+            if is_over {
+                assert!(syncs > 5, "{syncs}");
+                break;
+            }
+        }
+    }
 }

@@ -165,27 +165,6 @@ fn write_until(disk: &Disk, dir: &Path, backend: Backend, syncs: u32) -> bool {
 }
 
 #[test]
-fn a_store_can_be_made_again_wherever_its_making_was_cut_short() {
-    for backend in [Backend::Sled, Backend::Redb] {
-        let (mut syncs, mut seed) = (0, 0);
-        loop {
-            let place = tempfile::tempdir().unwrap();
-            let dir = place.path().join("store");
-            let disk = Disk::new(&dir, &place.path().join("synced")).unwrap();
-            let has_acked = write_until(&disk, &dir, backend, syncs);
-            seed += 1;
-            disk.cut(seed).unwrap();
-            write_and_cut(&disk, &dir, backend, u64::from(has_acked), 1);
-            if has_acked {
-                break;
-            }
-            syncs += 1;
-        }
-        assert!(syncs > 5, "{syncs} syncs before anything is acknowledged");
-    }
-}
-
-#[test]
 fn power_cuts_lose_nothing_that_was_acknowledged() {
     for backend in [Backend::Sled, Backend::Redb] {
         let place = tempfile::tempdir().unwrap();
@@ -201,5 +180,30 @@ fn power_cuts_lose_nothing_that_was_acknowledged() {
         assert!(acked > 400, "{acked}");
         assert!(changed > 8, "hardly anything was lost: {changed}");
         write_and_cut(&disk, &dir, backend, acked, 1);
+    }
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn a_store_can_be_made_again_wherever_its_making_was_cut_short() {
+        for backend in [Backend::Sled, Backend::Redb] {
+            let (mut syncs, mut seed) = (0, 0);
+            loop {
+                let place = tempfile::tempdir().unwrap();
+                let dir = place.path().join("store");
+                let disk = Disk::new(&dir, &place.path().join("synced")).unwrap();
+                let has_acked = write_until(&disk, &dir, backend, syncs);
+                seed += 1;
+                disk.cut(seed).unwrap();
+                write_and_cut(&disk, &dir, backend, u64::from(has_acked), 1);
+                if has_acked {
+                    break;
+                }
+                syncs += 1;
+            }
+            assert!(syncs > 5, "{syncs} syncs before anything is acknowledged");
+        }
     }
 }

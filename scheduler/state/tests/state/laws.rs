@@ -275,56 +275,60 @@ proptest! {
     }
 }
 
-/// The random commands reach what they are there to test.
-#[test]
-fn random_commands_reach_the_interesting_parts() {
-    let mut seen: BTreeMap<&'static str, u32> = BTreeMap::new();
-    let mut random = 0x2545_f491_4f6c_dd1d_u64;
-    let mut next = || {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        (random >> 20) as u16
-    };
-    for _ in 0..250 {
-        let mut run = Run::new();
-        for _ in 0..400 {
-            let kind = (next() % u16::from(KINDS)) as u8;
-            let (a, b, c) = (next(), next(), next());
-            run.roll(Dice { kind, a, b, c });
+mod full_size {
+    use super::*;
+
+    /// The random commands reach what they are there to test.
+    #[test]
+    fn random_commands_reach_the_interesting_parts() {
+        let mut seen: BTreeMap<&'static str, u32> = BTreeMap::new();
+        let mut random = 0x2545_f491_4f6c_dd1d_u64;
+        let mut next = || {
+            random ^= random << 13;
+            random ^= random >> 7;
+            random ^= random << 17;
+            (random >> 20) as u16
+        };
+        for _ in 0..250 {
+            let mut run = Run::new();
+            for _ in 0..400 {
+                let kind = (next() % u16::from(KINDS)) as u8;
+                let (a, b, c) = (next(), next(), next());
+                run.roll(Dice { kind, a, b, c });
+            }
+            for (what, count) in run.seen {
+                *seen.entry(what).or_insert(0) += count;
+            }
         }
-        for (what, count) in run.seen {
-            *seen.entry(what).or_insert(0) += count;
+        for what in [
+            "done",
+            "submitted",
+            "duplicate",
+            "certificate",
+            "certificate.revoked",
+            "rejected",
+            "bundle",
+            "stale bundle",
+            "job.restarting",
+            "job.fencing",
+            "job.released",
+            "job.reserved",
+            "job.failed",
+            "job.finished",
+            "node.lost",
+            "node.changed",
+            "gpu.quarantined",
+            "job.gpu_fault",
+            "queue.set",
+            "queue.deleted",
+            "job.copied",
+            "job.copy_won",
+            "job.copy_alone",
+            "job.copy_over",
+            "job.shares",
+            "policy.trial",
+        ] {
+            assert!(seen.get(what).is_some_and(|n| *n >= 5), "{what}: {seen:?}");
         }
-    }
-    for what in [
-        "done",
-        "submitted",
-        "duplicate",
-        "certificate",
-        "certificate.revoked",
-        "rejected",
-        "bundle",
-        "stale bundle",
-        "job.restarting",
-        "job.fencing",
-        "job.released",
-        "job.reserved",
-        "job.failed",
-        "job.finished",
-        "node.lost",
-        "node.changed",
-        "gpu.quarantined",
-        "job.gpu_fault",
-        "queue.set",
-        "queue.deleted",
-        "job.copied",
-        "job.copy_won",
-        "job.copy_alone",
-        "job.copy_over",
-        "job.shares",
-        "policy.trial",
-    ] {
-        assert!(seen.get(what).is_some_and(|n| *n >= 5), "{what}: {seen:?}");
     }
 }

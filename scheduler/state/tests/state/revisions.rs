@@ -225,21 +225,6 @@ fn no_element_passes_the_limit_of_its_array() {
 }
 
 #[test]
-fn held_elements_keep_no_others_back() {
-    let mut state = array(READY_ELEMENTS + 2, 0, false);
-    let last = u64::from(READY_ELEMENTS) + 3;
-    refuses(&mut state, order(last, JobChange::Release));
-    assert!(run(&mut state, order(last, JobChange::Hold)));
-    assert!(
-        run(&mut state, order(1, JobChange::Hold)) && run(&mut state, order(1, JobChange::Release))
-    );
-    for job in 2..3 + u64::from(READY_ELEMENTS / 2) + 1 {
-        assert!(run(&mut state, order(job, JobChange::Hold)));
-    }
-    assert!(ready(&state).contains(&(last - 1)));
-}
-
-#[test]
 fn the_end_of_one_dependency_does_not_look_up_the_others() {
     let visits = |jobs: u64| {
         let all = Vec::from_iter(1..=jobs);
@@ -277,4 +262,24 @@ fn a_barrier_costs_its_dependencies_once_when_its_first_stage_ends_together() {
         visits
     };
     assert!(visits(100) <= 4 * visits(50));
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn held_elements_keep_no_others_back() {
+        let mut state = array(READY_ELEMENTS + 2, 0, false);
+        let last = u64::from(READY_ELEMENTS) + 3;
+        refuses(&mut state, order(last, JobChange::Release));
+        assert!(run(&mut state, order(last, JobChange::Hold)));
+        assert!(
+            run(&mut state, order(1, JobChange::Hold))
+                && run(&mut state, order(1, JobChange::Release))
+        );
+        for job in 2..3 + u64::from(READY_ELEMENTS / 2) + 1 {
+            assert!(run(&mut state, order(job, JobChange::Hold)));
+        }
+        assert!(ready(&state).contains(&(last - 1)));
+    }
 }

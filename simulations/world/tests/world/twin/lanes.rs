@@ -92,32 +92,6 @@ fn another_decision_is_another_hash() {
 }
 
 #[test]
-fn with_latency_the_average_completion_time_differs_by_less_than_a_percent() {
-    let latency = Latency {
-        network_ms: 2,
-        flush_ms: 3,
-        policy_ms: 2,
-        prepare_ms: 10,
-        stop_ms: 20,
-    };
-    let (mut fast_s, mut full_s) = (0.0, 0.0);
-    for salt in 0..4 {
-        // Jobs of minutes, as short as real ones get.
-        let mut setting = workload(60, 40_009, 20, salt);
-        setting.seed = salt;
-        let fast = outcome(&setting, &mut Queue).unwrap();
-        let full = full_lane(&setting, 3, &latency, &|_| Box::new(Queue)).unwrap();
-        fast_s += fast.figures("", "").avg_jct_s;
-        full_s += full.avg_jct_s();
-    }
-    assert!(
-        full_s > fast_s,
-        "latency costs something: {full_s} s, {fast_s} s"
-    );
-    assert!(full_s < 1.01 * fast_s, "{full_s} s against {fast_s} s");
-}
-
-#[test]
 fn the_full_lane_refuses_what_it_does_not_do() {
     let refused = |change: fn(&mut Setting)| {
         let mut setting = workload(2, 1_009, 1, 0);
@@ -132,4 +106,34 @@ fn the_full_lane_refuses_what_it_does_not_do() {
     });
     refused(|setting| setting.faults.usual.fails_every_ms = 1_000);
     refused(|setting| setting.overheads.usual.restart_ms = 1_000);
+}
+
+mod full_size {
+    use super::*;
+
+    #[test]
+    fn with_latency_the_average_completion_time_differs_by_less_than_a_percent() {
+        let latency = Latency {
+            network_ms: 2,
+            flush_ms: 3,
+            policy_ms: 2,
+            prepare_ms: 10,
+            stop_ms: 20,
+        };
+        let (mut fast_s, mut full_s) = (0.0, 0.0);
+        for salt in 0..4 {
+            // Jobs of minutes, as short as real ones get.
+            let mut setting = workload(60, 40_009, 20, salt);
+            setting.seed = salt;
+            let fast = outcome(&setting, &mut Queue).unwrap();
+            let full = full_lane(&setting, 3, &latency, &|_| Box::new(Queue)).unwrap();
+            fast_s += fast.figures("", "").avg_jct_s;
+            full_s += full.avg_jct_s();
+        }
+        assert!(
+            full_s > fast_s,
+            "latency costs something: {full_s} s, {fast_s} s"
+        );
+        assert!(full_s < 1.01 * fast_s, "{full_s} s against {fast_s} s");
+    }
 }
