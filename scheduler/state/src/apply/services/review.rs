@@ -95,11 +95,7 @@ impl Transition<'_> {
         if service.failures > job.spec.restart.max_restarts
             && (before.is_some() || !service.is_proven())
         {
-            let why = format!("its replicas do not get ready; {}", service.failure);
-            if let Some((old, _)) = before {
-                self.hand_back_replicas(job, old);
-            }
-            return self.give_up(job.id, service.wanted, before.map(|(job, _)| job.id), why);
+            return self.fail_to_start(job, service, before.map(|(old, _)| &**old));
         }
         let fallback = before.filter(|_| !service.has_passed());
         let superseded = older
@@ -225,6 +221,14 @@ impl Transition<'_> {
         if let Some((before, _)) = before.filter(|_| job.id == id) {
             self.give_up(id, service.wanted, Some(before.id), why.to_owned());
         }
+    }
+
+    fn fail_to_start(&mut self, job: &Job, service: &ServiceProgress, before: Option<&Job>) {
+        if let Some(old) = before {
+            self.hand_back_replicas(job, old);
+        }
+        let why = format!("its replicas do not get ready; {}", service.failure);
+        self.give_up(job.id, service.wanted, before.map(|old| old.id), why);
     }
 
     fn give_up(&mut self, id: JobId, wanted: u32, before: Option<JobId>, mut why: String) {
