@@ -92,6 +92,8 @@ def main() -> None:
             if task.checkpoint_due:
                 state = json.dumps([step, total])
                 task.save_checkpoint(step, lambda directory, state=state: (directory / "count.json").write_text(state))
+                if task.stop_requested:
+                    sys.exit(75)  # SIGTERM may lag, and a further step would be done again
     if task.rank == 0:
         print(f"sum {total}", flush=True)
 
