@@ -6,6 +6,7 @@ import atexit
 import contextlib
 import math
 import os
+import signal
 import sys
 import threading
 import time
@@ -28,6 +29,8 @@ ACK_SECONDS = 10.0
 INTERVAL_SECONDS = 1800.0
 #: How long the end of the process waits for unsent messages.
 CLOSE_SECONDS = 2.0
+#: How long SIGTERM may take to follow the message `stop`.
+SIGNAL_SECONDS = 1.0
 #: Longest that saving a checkpoint may take before the job may count as hung.
 SAVE_SECONDS = 3600.0
 #: How often it is looked at how much of a step is network.
@@ -314,14 +317,19 @@ class Task:
         with self._lock:
             save_by, self._save_by = self._save_by, None
         if save_by is not None:
-            self._stopping.wait(save_by - time.monotonic())
+            self._await_signal(save_by)
 
     def _await_stop(self, saved: Saved, save_by: float) -> None:
         if not saved.wait(save_by - time.monotonic()) and saved.accepted is False:
             with self._lock:
                 self._save_by = save_by  # still asked for
             return
-        self._stopping.wait(save_by - time.monotonic())
+        self._await_signal(save_by)
+
+    def _await_signal(self, save_by: float) -> None:
+        # A program that leaves SIGTERM alone would otherwise run a step that the next attempt repeats.
+        if self._stopping.wait(save_by - time.monotonic()) and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            time.sleep(SIGNAL_SECONDS)
 
     def _report(self, saved: Saved, sharded: bool) -> None:
         message: Message = saved.to_json()

@@ -10,11 +10,12 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 import unittest
 from pathlib import Path
 from typing import Any
 
-from berth.task import Task
+from berth.task import SIGNAL_SECONDS, Task
 
 # Never measured, only a bound on a failing test.
 DEADLINE = 20.0
@@ -260,8 +261,10 @@ class TaskTest(unittest.TestCase):
         self.agent.receive("checkpoint")
         self.agent.acknowledge(6)
         self.assertTrue(saving.runs_for(0.2))
+        stopped = time.monotonic()
         self.agent.send('{"type":"stop","deadline_ms":10000,"reason":"moves"}')
         self.assertTrue(saving.result())
+        self.assertGreaterEqual(time.monotonic() - stopped, SIGNAL_SECONDS, "SIGTERM gets time to arrive")
         self.assertTrue(task.stop_requested)
 
     def test_a_checkpoint_is_due_when_the_interval_is_over(self) -> None:
