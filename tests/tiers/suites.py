@@ -18,7 +18,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 #: Without `CI_BASE`, the change consists of the commits from this long before the last one.
 CHANGE_WINDOW_S = 3 * 3600
-TIME_BUDGET_S = 3600
+TIME_BUDGET_S = 45 * 60
 #: What each suite adds to a run of CI, in multiples of a first `make test`. That of `system` includes the lints.
 RELATIVE_COST = {"system": 1.0, "packages": 0.3, "frameworks": 0.5, "kubernetes": 0.2, "web-ui": 0.15, "trainer": 0.4, "traces": 0.15}
 

@@ -19,7 +19,7 @@ class Selection(unittest.TestCase):
         due = select(None, 0)
         self.assertCountEqual(within_budget(due, 600, 0), due)
         self.assertEqual(within_budget(due, 3000, 0), ["system"])
-        turns = [within_budget(due, 1400, rotation) for rotation in range(len(due))]
+        turns = [within_budget(due, 1050, rotation) for rotation in range(len(due))]
         self.assertTrue(all(len(kept) < len(due) for kept in turns))
         self.assertEqual(set().union(*turns), set(due))
 
