@@ -13,6 +13,7 @@ pub mod report;
 pub mod run;
 mod steps;
 pub mod timed;
+pub mod waits;
 pub mod workload;
 
 pub use bounds::Bound;

@@ -10,6 +10,7 @@ use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
+use super::waits::Waits;
 use super::{Measured, Workload};
 
 /// Milliseconds in a second.
@@ -42,6 +43,13 @@ pub struct RunReport {
     pub p99_jct_s: f64,
     /// Mean time without a place.
     pub avg_queue_s: f64,
+    /// Queue times in detail.
+    pub waits: Waits,
+    /// The same under the site's own scheduler, if the log has them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub recorded_waits: Option<Waits>,
+    /// Those of the completed jobs that their time limit ended.
+    pub timed_out: usize,
     /// From the first submission to the last end.
     pub makespan_s: f64,
     /// GPU time held.
@@ -179,6 +187,14 @@ impl RunReport {
             p90_jct_s: figures.p90_jct_s,
             p99_jct_s: figures.p99_jct_s,
             avg_queue_s: figures.avg_queue_s,
+            waits: Waits::simulated(&setting.trace, &measured.outcome),
+            recorded_waits: workload.recorded_waits.clone(),
+            timed_out: measured
+                .outcome
+                .jobs
+                .iter()
+                .filter(|job| job.outcome == Some(Outcome::TimedOut))
+                .count(),
             makespan_s: figures.makespan_s,
             gpu_hours: figures.gpu_hours,
             gpu_utilisation: figures.gpu_utilisation,
@@ -198,27 +214,40 @@ impl RunReport {
         }
     }
 
-    /// A short table for people.
-    pub fn table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
-        let hours = |seconds: f64| {
-            let whole = std::time::Duration::from_secs(seconds.max(0.0) as u64);
-            format!("{seconds:.1} s ({})", humantime::format_duration(whole))
-        };
-        let share = |share: f64| format!("{:.1} %", share * 100.0);
+    fn add_job_rows(&self, table: &mut Table) {
+        let mut completed = format!("{} of {}", self.completed, self.jobs);
+        if self.timed_out > 0 {
+            completed += &format!(" ({} ended by their time limit)", self.timed_out);
+        }
         let rows = [
             ("policy", self.policy.clone()),
             ("workload", self.trace.clone()),
-            (
-                "jobs completed",
-                format!("{} of {}", self.completed, self.jobs),
-            ),
+            ("jobs completed", completed),
             ("job completion time, mean", hours(self.avg_jct_s)),
             ("  median", hours(self.p50_jct_s)),
             ("  90th percentile", hours(self.p90_jct_s)),
             ("  99th percentile", hours(self.p99_jct_s)),
             ("queue time, mean", hours(self.avg_queue_s)),
+        ];
+        table.add_rows(rows.map(|(name, value)| [name.to_owned(), value]));
+        table.add_rows(self.waits.rows(hours).into_iter().map(<[String; 2]>::from));
+        if let Some(Waits { all, .. }) = &self.recorded_waits {
+            table.add_row(["recorded queue time, mean", &hours(all.mean_s)]);
+            table.add_row(["  longest", &hours(all.longest_s)]);
+            table.add_row([
+                "  bounded slowdown",
+                &format!("{:.1}", all.bounded_slowdown),
+            ]);
+        }
+    }
+
+    /// A short table for people.
+    pub fn table(&self) -> Table {
+        let mut table = Table::new();
+        table.load_style(UTF8_BORDERS_ONLY);
+        self.add_job_rows(&mut table);
+        let share = |share: f64| format!("{:.1} %", share * 100.0);
+        let rows = [
             ("makespan", hours(self.makespan_s)),
             ("GPU hours allocated", format!("{:.1}", self.gpu_hours)),
             ("  share of capacity", share(self.gpu_utilisation)),
@@ -260,6 +289,11 @@ impl RunReport {
         }
         table
     }
+}
+
+fn hours(seconds: f64) -> String {
+    let whole = std::time::Duration::from_secs(seconds.max(0.0) as u64);
+    format!("{seconds:.1} s ({})", humantime::format_duration(whole))
 }
 
 impl RequestsReport {

@@ -17,6 +17,7 @@ use super::bounds::Bound;
 use super::costs::StopCosts;
 use super::lending::LEND;
 use super::steps::Steps;
+use super::waits::Waits;
 use crate::cluster;
 use crate::input::Source;
 use crate::load::openb::Arrivals;
@@ -168,6 +169,8 @@ pub struct Workload {
     pub notes: Vec<String>,
     /// If it is no policy that is measured but a bound: its name, and which.
     pub bound: Option<(String, Bound)>,
+    /// The waits under the site's own scheduler, if the log has them.
+    pub recorded_waits: Option<Waits>,
 }
 
 impl Workload {
@@ -216,6 +219,7 @@ impl Workload {
         let trace = scaled(loaded.trace, options.load, options.first);
         let mut workload = Self::of(cluster, trace);
         workload.notes = notes;
+        workload.recorded_waits = Waits::recorded(&workload.setting.trace, &loaded.waits_ms);
         workload = workload.under(policy);
         workload.setting.faults = faults;
         if let Some(named) = &options.interference {
@@ -329,6 +333,7 @@ impl Workload {
             typical: Typical::default(),
             notes: Vec::new(),
             bound: None,
+            recorded_waits: None,
         }
     }
 }

@@ -6,8 +6,10 @@
 //! ```
 //!
 //! `gpus` is a whole number or a fraction below 1; `end` is `completed`, `failed` or `cancelled`; `expected_s` is what the
-//! user said, 0 for nothing. Times are in seconds, submissions from any origin and in any order. A last column `max_gpus` may
-//! say how many GPUs a job can use; more than `gpus` make it faster, and `run_s` is what it takes on the fewest.
+//! user said, 0 or empty for nothing. Times are in seconds, submissions from any origin and in any order.
+//!
+//! Optional columns, whose cells may be empty: `time_limit_s`; `wait_s`, the recorded wait; and `max_gpus`, the most GPUs that a job can
+//! use. More than `gpus` make it faster, and `run_s` is what it takes on the fewest.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -18,7 +20,7 @@ use berth_world::twin::generate::GeneratedJob;
 use berth_world::twin::{End, Rigid};
 
 use super::helios::MAX_GPUS;
-use super::{Builder, Limits, Loaded, Origin, Recorded};
+use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};
 use crate::input::{Column, Dialect, InputError, Row, Source, Table};
 
 /// Columns, in order.
@@ -53,7 +55,8 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
     let [id, submit, user, family, gpus, run, end, expected] = columns.as_slice() else {
         unreachable!("one for each name")
     };
-    let most = table.optional_column(MOST);
+    let [most, time_limit, wait] =
+        [MOST, "time_limit_s", "wait_s"].map(|name| table.optional_column(name));
     let mut elastic: HashMap<String, u32> = HashMap::new();
     let mut builder = Builder::new(limits).columns("job_id", "gpus");
     while let Some(row) = table.next_row()? {
@@ -72,6 +75,9 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             workers = (row.count(gpus, MAX_GPUS)?, whole_gpu());
             elastic.insert(row.text(id)?.to_owned(), most);
         }
+        let optional_ms = |column: Option<&Column>| {
+            column.map_or(Ok(None), |column| row.optional_seconds(column))
+        };
         let job = Recorded {
             key: row.text(id)?.to_owned(),
             submit_ms: row.seconds(submit)?,
@@ -81,7 +87,11 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             workers,
             booking: None,
             virtual_cluster: false,
-            expected_ms: row.seconds(expected)?,
+            times: LoggedTimes {
+                expected_ms: optional_ms(Some(expected))?.unwrap_or(0),
+                time_limit_ms: optional_ms(time_limit.as_ref())?.unwrap_or(0),
+                wait_ms: optional_ms(wait.as_ref())?,
+            },
             truth: Rigid {
                 run_ms: row.seconds(run)?,
                 end,
@@ -110,6 +120,9 @@ fn most_gpus(
     let Some(column) = most else {
         return Ok(None);
     };
+    if row.text(column)?.is_empty() {
+        return Ok(None);
+    }
     let (least, most) = (row.number(gpus)?, row.number(column)?);
     if most == least {
         return Ok(None);

@@ -27,6 +27,8 @@ pub struct Loaded {
     pub remarks: Vec<String>,
     /// What is known beforehand of what jobs ask for, one entry per job of the distribution; empty if nothing is.
     pub typical: Vec<Arc<JobSpec>>,
+    /// The recorded waits, by job key.
+    pub waits_ms: HashMap<String, u64>,
 }
 
 /// Rows that could not be read.
@@ -62,10 +64,21 @@ pub struct Recorded {
     pub workers: (u32, Resources),
     /// Whether its queue is a virtual cluster, which has nodes of its own.
     pub virtual_cluster: bool,
-    /// How long its user said it would run; 0 if unknown.
-    pub expected_ms: u64,
+    /// What its user stated, and how long it waited.
+    pub times: LoggedTimes,
     /// What it does.
     pub truth: Rigid,
+}
+
+/// The times that only some logs have.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LoggedTimes {
+    /// The user's runtime estimate; 0 if there is none.
+    pub expected_ms: u64,
+    /// 0 if there is none.
+    pub time_limit_ms: u64,
+    /// From submission to start, under the site's own scheduler.
+    pub wait_ms: Option<u64>,
 }
 
 /// The label that names a node's virtual cluster.
@@ -87,6 +100,7 @@ pub struct Builder<'l> {
     /// Where each job was, and when it was submitted.
     known: HashMap<String, (u64, u64)>,
     jobs: Vec<TraceJob>,
+    waits_ms: HashMap<String, u64>,
     is_forgiving: bool,
     /// Further submissions of jobs that were submitted more than once.
     again: HashMap<String, BTreeSet<u64>>,
@@ -104,6 +118,7 @@ impl<'l> Builder<'l> {
             limits,
             known: HashMap::new(),
             jobs: Vec::new(),
+            waits_ms: HashMap::new(),
             is_forgiving: false,
             again: HashMap::new(),
             bad_rows: BadRows::default(),
@@ -195,7 +210,12 @@ impl<'l> Builder<'l> {
             queue: job.queue,
             booking: job.booking,
             groups: vec![group],
-            expected_ms: job.expected_ms,
+            expected_ms: job.times.expected_ms,
+            // Jobs outlast their limit by a grace period, and a replay must not cut them short.
+            time_limit_ms: match job.times.time_limit_ms {
+                0 => 0,
+                limit_ms => limit_ms.max(job.truth.run_ms),
+            },
             // What was recorded is one run with its end, so a failure is final.
             restart: RestartSpec {
                 max_restarts: 0,
@@ -203,6 +223,7 @@ impl<'l> Builder<'l> {
             },
             ..JobSpec::default()
         };
+        let index = self.jobs.len();
         self.push(
             place,
             TraceJob {
@@ -211,7 +232,14 @@ impl<'l> Builder<'l> {
                 spec: Arc::new(spec),
                 truth: Truth::Rigid(job.truth),
             },
-        )
+        )?;
+        let key = self.jobs.get(index).map(|added| &added.key);
+        self.waits_ms.extend(
+            job.times
+                .wait_ms
+                .and_then(|wait_ms| Some((key?.clone(), wait_ms))),
+        );
+        Ok(())
     }
 
     /// Adds a job.
@@ -310,6 +338,7 @@ impl<'l> Builder<'l> {
             bad_rows: self.bad_rows,
             remarks: Vec::new(),
             typical: Vec::new(),
+            waits_ms: self.waits_ms,
         }
     }
 }

@@ -75,7 +75,7 @@ pub fn load(source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             booking: None,
             virtual_cluster: false,
             family: String::new(),
-            expected_ms: 0,
+            times: Default::default(),
             truth: Rigid {
                 run_ms,
                 end: End::Completed,

@@ -14,7 +14,7 @@ use berth_world::twin::{End, Rigid};
 
 use super::philly::date_ms;
 use super::sacct::end_of;
-use super::{Builder, Limits, Loaded, Origin, Recorded};
+use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};
 use crate::input::{Dialect, InputError, Source, Table};
 
 /// Most GPUs of one job that is believed.
@@ -47,6 +47,7 @@ fn published(mut table: Table, name: &str, limits: &Limits) -> Result<Loaded, In
     let (id, user, vc, gpus) = (id?, user?, vc?, gpus?);
     let (state, submitted, duration) = (state?, submitted?, duration?);
     let family = table.optional_column("jobname");
+    let wait = table.optional_column("queue");
     let mut builder = Builder::new(limits).columns("job_id", "gpu_num");
     while let Some(row) = table.next_row()? {
         let gpus = row.count(&gpus, MAX_GPUS)?;
@@ -64,7 +65,10 @@ fn published(mut table: Table, name: &str, limits: &Limits) -> Result<Loaded, In
             virtual_cluster: true,
             workers: limits.workers(gpus),
             family: family.replace('/', "_"),
-            expected_ms: 0,
+            times: LoggedTimes {
+                wait_ms: wait.as_ref().and_then(|column| row.seconds(column).ok()),
+                ..LoggedTimes::default()
+            },
             truth: Rigid {
                 run_ms: row.seconds(&duration)?,
                 end: end_of(row.text(&state)?),
@@ -92,7 +96,7 @@ pub(super) fn flat(mut table: Table, name: &str, limits: &Limits) -> Result<Load
             virtual_cluster: false,
             workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
             family: String::new(),
-            expected_ms: 0,
+            times: Default::default(),
             truth: Rigid {
                 run_ms: row.seconds(&duration)?,
                 end: End::Completed,

@@ -33,7 +33,7 @@ pub mod sia_profiles;
 pub mod speeds;
 pub mod swf;
 
-pub use builder::{BadRows, Builder, Loaded, Origin, Recorded};
+pub use builder::{BadRows, Builder, Loaded, LoggedTimes, Origin, Recorded};
 pub use format::{Extras, Format, load};
 pub use guess::guess;
 pub use limits::Limits;

@@ -95,7 +95,7 @@ fn published(mut table: Table, name: &str, limits: &Limits) -> Result<Loaded, In
             virtual_cluster: false,
             workers: (instances, resources),
             family: String::new(),
-            expected_ms: 0,
+            times: Default::default(),
             truth: Rigid {
                 run_ms,
                 end: match row.text(&status)? {

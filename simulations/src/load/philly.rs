@@ -44,7 +44,7 @@ pub fn load(mut source: Source, limits: &Limits) -> Result<Loaded, InputError> {
             virtual_cluster: true,
             workers: limits.workers(row.count(&gpus, MAX_GPUS)?),
             family: String::new(),
-            expected_ms: 0,
+            times: Default::default(),
             truth: Rigid {
                 run_ms: row.seconds(&duration)?,
                 end: End::Completed,

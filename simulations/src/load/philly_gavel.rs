@@ -87,7 +87,7 @@ pub fn read(
             booking: None,
             virtual_cluster: true,
             family: family.to_owned(),
-            expected_ms: 0,
+            times: Default::default(),
             truth: Rigid {
                 run_ms: (seconds * 1000.0).round() as u64,
                 end: End::Completed,

@@ -189,7 +189,7 @@ impl Job {
                 booking: None,
                 virtual_cluster: true,
                 workers: limits.workers(u32::try_from(most_gpus).unwrap_or(u32::MAX)),
-                expected_ms: 0,
+                times: Default::default(),
                 truth: Rigid {
                     run_ms: gpu_s.saturating_mul(1000) / most_gpus as u64,
                     end,

@@ -10,7 +10,7 @@ use berth_types::Resources;
 use berth_world::twin::{End, Rigid};
 
 use super::lines::Lines;
-use super::{Builder, Limits, Loaded, Origin, Recorded};
+use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};
 use crate::input::{InputError, Place, Source, clip};
 
 /// Names of the fields, in order.
@@ -186,7 +186,11 @@ impl Fields {
             booking: None,
             virtual_cluster: false,
             family: String::new(),
-            expected_ms: self.ms(8)?.unwrap_or(0),
+            times: LoggedTimes {
+                expected_ms: 0,
+                time_limit_ms: self.ms(8)?.unwrap_or(0),
+                wait_ms: self.ms(2).ok().flatten(),
+            },
             truth: Rigid { run_ms, end },
         };
         Ok(Ok((self.place, job)))

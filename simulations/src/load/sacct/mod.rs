@@ -26,7 +26,7 @@ use self::layout::Layout;
 use self::row::{Fault, Row, shown};
 use super::date::moment;
 use super::lines::Lines;
-use super::{Builder, Limits, Loaded, Origin, Recorded};
+use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};
 use crate::input::{InputError, Place, Source};
 
 /// Lines above the names that are passed over.
@@ -288,7 +288,11 @@ impl<'l> Reader<'l> {
         if held.cpus == 0 && !held.has_gpus() {
             return Ok(Err("it held neither GPUs nor CPUs"));
         }
-        let expected_ms = row.limit_s()? * 1_000;
+        let times = LoggedTimes {
+            expected_ms: 0,
+            time_limit_ms: row.limit_s()? * 1_000,
+            wait_ms: u64::try_from((start.unix_s - submit.unix_s) * 1_000).ok(),
+        };
         self.jobs += 1;
         self.with_gpus += u64::from(held.gpus + held.slices > 0);
         self.with_shards += u64::from(held.gpus + held.slices == 0 && held.shards > 0);
@@ -311,7 +315,7 @@ impl<'l> Reader<'l> {
             booking: booking([columns.account, columns.qos].map(optional)),
             virtual_cluster: false,
             family: String::new(),
-            expected_ms,
+            times,
             truth: Rigid {
                 run_ms: run_s * 1_000,
                 end,

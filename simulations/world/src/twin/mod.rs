@@ -59,7 +59,8 @@ pub use scaling::Scaling;
 pub use series::{Point, Series};
 pub use service::{Service, ServiceModel};
 pub use setting::{
-    Datasets, Foresight, Guarantees, OWN_SCHEDULE, Outset, Overhead, Overheads, Rounds, Setting,
+    Datasets, Foresight, Guarantees, NO_CHECKPOINTS, OWN_SCHEDULE, Outset, Overhead, Overheads,
+    Rounds, Setting,
 };
 pub use speeds::Speeds;
 pub use trace::{End, Rigid, Trace, TraceJob, Truth};

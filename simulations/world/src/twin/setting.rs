@@ -69,6 +69,8 @@ pub enum Guarantees {
 
 /// The label of recorded jobs that ignore requests for a checkpoint, and save only on their own schedule.
 pub const OWN_SCHEDULE: &str = "saves-on-own-schedule";
+/// The label of recorded jobs that never save.
+pub const NO_CHECKPOINTS: &str = "no-checkpoints";
 
 /// Stores of datasets that are all of one size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,6 +207,9 @@ impl Overheads {
             .get(super::family(spec))
             .unwrap_or(&self.usual);
         overhead.eviction_loses |= spec.labels.contains_key(OWN_SCHEDULE);
+        if spec.labels.contains_key(NO_CHECKPOINTS) {
+            (overhead.checkpoint_every_ms, overhead.eviction_loses) = (u64::MAX, true);
+        }
         overhead
     }
 }

@@ -12,6 +12,9 @@ use super::behaviour::{Ended, Stop, Told};
 use super::setting::Overhead;
 use super::trace::End;
 
+/// Time between the first progress reports of an attempt.
+const FIRST_REPORTS_MS: u64 = 30_000;
+
 /// An amount of work, and how far it is.
 #[derive(Clone, Debug)]
 pub(super) struct WorkProgress {
@@ -220,20 +223,24 @@ impl WorkProgress {
         ended(at_ms, self.end)
     }
 
-    /// What its tasks have reported by now: something only if it saves now and then.
+    /// What its tasks have reported by now. The idealised job that saves all the time reports nothing.
     pub(super) fn told(&self, now_ms: u64) -> Option<Told> {
-        let every_ms = self.overhead.checkpoint_every_ms;
-        if every_ms == 0 || every_ms == u64::MAX {
+        if self.overhead.checkpoint_every_ms == 0 {
             return None;
         }
         let mut then = self.clone();
         then.advance(now_ms);
+        // Live jobs report every few seconds. The first reports give the step rate, so later ones can be rare.
+        let pause_ms = FIRST_REPORTS_MS.max(then.attempt.leg_ms.saturating_mul(3));
         Some(Told {
             step: then.done_ms(),
             step_us: (1_000.0 / then.attempt.speed) as u64,
             saved_step: then.saved_ms,
             save_ms: self.overhead.save_ms,
-            next_ms: then.saves_ms().unwrap_or(u64::MAX),
+            next_ms: then
+                .saves_ms()
+                .unwrap_or(u64::MAX)
+                .min(now_ms.saturating_add(pause_ms)),
         })
     }
 
