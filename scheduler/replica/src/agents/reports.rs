@@ -58,6 +58,18 @@ impl Leader<'_> {
         self.find_orphans(id);
         let missing = self.missing_tasks(id);
         self.take_events(id, inventory.events);
+        if let Some(session) = self.agents.sessions.get_mut(&id) {
+            // They must not be launched while their end is being recorded.
+            let unlaunched = missing.iter().map(|(_, key)| *key).filter(|key| {
+                let task = self
+                    .state
+                    .job(key.job)
+                    .filter(|job| job.epoch == key.epoch)
+                    .and_then(|job| job.task_and_group(key.rank));
+                task.is_some_and(|(task, _)| task.phase == TaskPhase::Assigned)
+            });
+            session.known.extend(unlaunched);
+        }
         for (node, key) in missing {
             let exit = TaskExit {
                 code: -1,
@@ -78,6 +90,8 @@ impl Leader<'_> {
     }
 
     /// Tasks that were seen to run on this node and of which its agent, unchanged since, knows nothing.
+    ///
+    /// A task that was starting when a backup was taken may have run since, and its agent would never launch it again.
     fn missing_tasks(&self, id: u64) -> Vec<(NodeId, TaskKey)> {
         let Some(session) = self.agents.sessions.get(&id) else {
             return Vec::new();
@@ -89,7 +103,13 @@ impl Leader<'_> {
             copies_on(self.state, node).map(|(job, attempt, copy)| (job, attempt, &copy.task));
         launch::tasks_on(self.state, node)
             .chain(copies)
-            .filter(|(_, _, task)| matches!(task.phase, TaskPhase::Running { .. }))
+            .filter(|(_, attempt, task)| match task.phase {
+                TaskPhase::Assigned => {
+                    attempt.phase == AttemptPhase::Starting
+                        && attempt.epoch.0 <= self.state.epoch_floor
+                }
+                _ => matches!(task.phase, TaskPhase::Running { .. }),
+            })
             .map(|(job, attempt, task)| TaskKey {
                 job: job.id,
                 epoch: attempt.epoch,

@@ -299,3 +299,17 @@ fn a_silent_node_is_lost_once_an_operator_evicts_its_jobs() {
         assert_eq!(lost, [false, evict]);
     }
 }
+
+#[test]
+fn an_attempt_that_was_starting_in_the_backup_and_left_no_trace_gets_a_new_epoch() {
+    let mut cluster = restored(vec![gang(2)], true);
+    cluster.returns(1, Vec::new());
+    cluster.returns(2, Vec::new());
+    let launched = Vec::from_iter((0..20).flat_map(|_| cluster.orders().0));
+    assert_eq!(launched.len(), 2, "{launched:?}");
+    assert!(
+        launched
+            .iter()
+            .all(|task| task.epoch.0 > cluster.state().epoch_floor)
+    );
+}
