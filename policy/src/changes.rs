@@ -13,7 +13,7 @@ use crate::duration;
 
 /// Remembers the view before.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Changes {
+pub struct Changes {
     /// Shared with that view.
     jobs: Table<JobId, Job>,
     /// The first event that was not seen yet.
@@ -22,7 +22,7 @@ pub(crate) struct Changes {
 
 /// What has become of one job.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Change<'a> {
+pub enum Change<'a> {
     /// It is new, or its record is another one.
     Is(&'a Job),
     /// It runs on as before, and has only reported progress or another checkpoint.
@@ -43,7 +43,7 @@ struct Seen {
 
 impl Changes {
     /// Tells what is different in this view, at the cost of that alone.
-    pub(crate) fn observe(&mut self, view: &View, mut tell: impl FnMut(Change<'_>)) {
+    pub fn observe(&mut self, view: &View, mut tell: impl FnMut(Change<'_>)) {
         let jobs = std::mem::replace(&mut self.jobs, view.state.jobs.clone());
         let seen = self.read_events(view);
         for item in jobs.diff(&view.state.jobs) {

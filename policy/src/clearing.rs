@@ -4,8 +4,8 @@
 use berth_planner::Job;
 use berth_planner::policy::View;
 use berth_planner::{
-    Capacity, GpuModel, Leeway, OfferSearch, Offers, Placed, ShapeId, Shapes, Suspects, largest,
-    place,
+    Capacity, GpuModel, Leeway, OfferSearch, Offers, Placed, ShapeId, Shapes, Supply, Suspects,
+    largest, place,
 };
 use berth_types::{NodeId, TaskPhase, TaskPlacement};
 
@@ -61,6 +61,14 @@ impl<'v> Scratch<'v> {
     /// What a job asks for.
     pub(crate) fn shape(&mut self, job: &'v Job) -> ShapeId {
         self.shapes.intern_cached(&job.spec, &mut self.capacity)
+    }
+
+    pub(crate) fn supply(&self, shape: ShapeId) -> Vec<Supply> {
+        self.capacity.supply(self.shapes.get(shape))
+    }
+
+    pub(crate) fn avoiding(&mut self, shape: ShapeId, models: &[GpuModel]) -> ShapeId {
+        self.shapes.avoiding(shape, models, &self.capacity)
     }
 
     /// Searches keep off the nodes that are reserved against this job, until the next call.

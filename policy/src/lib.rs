@@ -16,7 +16,7 @@
 //! `berth-baselines` has the research baselines, and the registry of all names.
 
 pub mod autoscale;
-mod changes;
+pub mod changes;
 mod clearing;
 pub mod duration;
 pub mod fifo;

@@ -170,6 +170,12 @@ settings!(QueueSettings {
     /// Only admins may set a priority above 0
     #[arg(num_args = 0..=1, default_missing_value = "true")]
     admins_raise = "BOOL",
+    /// Backfill only by time limits, not by predicted runtimes; `none` for the cluster's default
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    strict_backfill = "BOOL",
+    /// Always serve the user with the lowest usage first, even before short jobs; `none` for the cluster's default
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    strict_fair_share = "BOOL",
 });
 
 #[derive(Debug, Subcommand)]

@@ -147,6 +147,8 @@ fn value(q: &QueueView) -> Value {
         "tier": q.terms.tier,
         "preemptible": q.terms.preemptible,
         "admins_raise": q.terms.admins_raise,
+        "strict_backfill": q.terms.strict_backfill,
+        "strict_fair_share": q.terms.strict_fair_share,
     })
 }
 

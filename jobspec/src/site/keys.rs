@@ -78,6 +78,14 @@ impl Entry for QueueConfig {
             ("preemptible", Field::MaybeFlag(&mut terms.preemptible)),
             ("min_run_time", Field::Time(&mut terms.min_run_ms)),
             ("max_delay", Field::Delay(&mut terms.max_delay_ms)),
+            (
+                "strict_backfill",
+                Field::MaybeFlag(&mut terms.strict_backfill),
+            ),
+            (
+                "strict_fair_share",
+                Field::MaybeFlag(&mut terms.strict_fair_share),
+            ),
         ]
     }
 }

@@ -8,6 +8,7 @@
 pub mod best_fit;
 pub mod best_fit_decreasing;
 pub mod dot_product;
+pub mod easy;
 pub mod estimates;
 pub mod fgd;
 pub mod gavel;

@@ -8,6 +8,7 @@ use berth_policy::packing::{LearnedPacking, Packer, Typical, Workload};
 use berth_policy::{Autoscale, Fifo, Flow, Learned};
 use rand_chacha::ChaCha8Rng;
 
+use crate::easy::{Easy, Variant};
 use crate::{
     BestFit, BestFitDecreasing, DotProduct, Fgd, Gavel, GpuClustering, GpuPacking, Las, Pollux,
     Qssf, Random, Sia, Sjf, Soft, Srtf,
@@ -17,7 +18,7 @@ use crate::{
 type Make = fn(&mut Options) -> Result<Box<dyn Policy>, NameError>;
 
 /// All policies by name. What stands first is the default.
-const POLICIES: [(&str, Make); 18] = [
+const POLICIES: [(&str, Make); 21] = [
     ("fifo", |options| Ok(Box::new(Fifo::with(options)?))),
     ("srtf", |options| Ok(Box::new(Srtf::with(options)?))),
     ("best-fit", |_| Ok(Box::new(Packer::new(BestFit)))),
@@ -33,6 +34,11 @@ const POLICIES: [(&str, Make); 18] = [
     }),
     ("learned-packing", |options| {
         Ok(Box::new(Packer::new(LearnedPacking::with(options)?)))
+    }),
+    ("easy", |_| Ok(Box::new(Easy::new(Variant::Plain)))),
+    ("easy++", |_| Ok(Box::new(Easy::new(Variant::PlusPlus)))),
+    ("multifactor", |_| {
+        Ok(Box::new(Easy::new(Variant::Multifactor)))
     }),
     ("sjf", |options| Ok(Box::new(Sjf::with(options)?))),
     ("las", |options| Ok(Box::new(Las::with(options)?))),

@@ -9,10 +9,11 @@ use berth_planner::{Asked, Job};
 use berth_types::{AttemptPhase, JobId, MILLI, Sharing};
 use imbl::ordmap::DiffItem;
 
-use super::durations::{Durations, Forecast, Kind, Left, span, start_of};
+use super::durations::{Durations, Evidence, Forecast, Kind, Left, span, start_of};
 use super::families::Families;
 use super::order::MOVES_EVERY_MS;
 use super::placement::Knowledge;
+use super::runtimes::Ends;
 use super::timers::Timers;
 use super::turn::Turn;
 use super::victims::Victims;
@@ -78,6 +79,9 @@ pub(super) struct Backlog {
     moved_ms: u64,
     /// When running jobs may reach their next span.
     spans: Timers,
+    ends: Ends,
+    /// Jobs whose end is to be predicted anew.
+    stale_ends: BTreeSet<JobId>,
     /// When pending jobs reach their begin time or the end of their back-off. Until then they are in no line.
     begins: Timers,
     /// As of the last count.
@@ -87,6 +91,8 @@ pub(super) struct Backlog {
     pub(super) surplus_milligpu: u64,
     /// Jobs whose size or GPU model is there to be chosen.
     sized: BTreeSet<JobId>,
+    /// Running jobs that save checkpoints.
+    saving: BTreeSet<JobId>,
     /// Jobs whose attempt is being stopped.
     stopping: BTreeSet<JobId>,
     /// Jobs that have shared their GPUs in the current attempt.
@@ -236,8 +242,25 @@ impl Backlog {
             },
         );
         self.await_span(job, worked_ms, view.now_ms);
+        match job.attempt {
+            Some(_) => drop(self.stale_ends.insert(job.id)),
+            None => self.ends.set(job.id, None),
+        }
         self.victims.on_change(job.id, job.attempt.is_some());
         self.sort(job, view);
+    }
+
+    /// All running jobs by their predicted ends.
+    pub(super) fn predict_ends(&mut self, view: &View) -> imbl::OrdSet<(u64, JobId)> {
+        self.stale_ends.extend(self.ends.overrun(view.now_ms));
+        while let Some(id) = self.stale_ends.pop_first() {
+            let end_ms = view
+                .state
+                .job(id)
+                .and_then(|job| self.lines().1.end_ms(job, view.now_ms));
+            self.ends.set(id, end_ms);
+        }
+        self.ends.by_time.clone()
     }
 
     fn predict(&mut self, kind: &Kind) -> f32 {
@@ -308,6 +331,15 @@ impl Backlog {
             (&mut self.sized, is_sized),
             (&mut self.stopping, stops),
             (
+                &mut self.saving,
+                job.attempt.is_some()
+                    && (!job.checkpoints.is_empty()
+                        || view
+                            .insights
+                            .get(&job.id)
+                            .is_some_and(|insight| insight.saves)),
+            ),
+            (
                 &mut self.sharing,
                 job.attempt.as_ref().is_some_and(|own| own.beside.is_some()),
             ),
@@ -323,8 +355,11 @@ impl Backlog {
         let id = job.id;
         self.sized.remove(&id);
         self.stopping.remove(&id);
+        self.saving.remove(&id);
         self.sharing.remove(&id);
         self.spans.set(id, None);
+        self.ends.set(id, None);
+        self.stale_ends.remove(&id);
         self.begins.set(id, None);
         self.set_surplus(id, 0);
         self.victims.on_change(id, false);
@@ -378,6 +413,12 @@ impl Backlog {
 
     pub(super) fn sized(&self) -> &BTreeSet<JobId> {
         &self.sized
+    }
+
+    /// False if each running job keeps its GPUs, unless a higher priority needs them. Quotas may wait for a minimum runtime.
+    pub(super) fn has_movable_jobs(&self, view: &View) -> bool {
+        let mut terms = view.state.queues.values().flat_map(|queue| &queue.terms);
+        !self.saving.is_empty() || !self.sized.is_empty() || terms.any(|terms| terms.min_run_ms > 0)
     }
 
     /// True if the second part of a round decides about all jobs.
@@ -451,6 +492,10 @@ impl Known<'_> {
         (left, waited_ms as f64 / 1000.0)
     }
 
+    pub(super) fn kind(&self, job: JobId) -> Option<&Kind> {
+        Some(&self.entries.get(&job)?.line.kind)
+    }
+
     /// How long jobs like it run.
     pub(super) fn forecast(&mut self, job: &Job) -> Option<&Forecast> {
         Some(
@@ -459,9 +504,15 @@ impl Known<'_> {
         )
     }
 
-    /// See [`Durations::has_evidence`].
-    pub(super) fn has_evidence(&self, worked_ms: u64) -> bool {
-        self.durations.has_evidence(worked_ms)
+    /// The same, unless it is only the built-in prior.
+    pub(super) fn evidence(
+        &mut self,
+        job: &Job,
+        worked_ms: u64,
+        evidence: Evidence,
+    ) -> Option<&Forecast> {
+        self.forecast(job)
+            .filter(|forecast| forecast.has_evidence(worked_ms, evidence))
     }
 
     /// Whose jobs that mostly rests on, and about how many of them.

@@ -2,7 +2,8 @@
 //!
 //! Time is cut into spans that grow by the root of two. For each kind of job this counts how many have reached a span and how many
 //! have ended in it: a life table (Kaplan and Meier, 1958), in which jobs that still run count, too. A kind of which little is known
-//! leans on the next wider one: the same name, the same user, the same size, all jobs.
+//! leans on the next wider one: the same name, the same user, the same size, all jobs. Each of these
+//! counts only jobs with a comparable time limit.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -25,8 +26,8 @@ const ERROR_DAYS: u64 = 28;
 const DAY_MS: u64 = 86_400_000;
 /// Most ended jobs by which a user's estimates are judged; older ones fade.
 const ESTIMATES_MEMORY: f32 = 20.0;
-/// The level of a [`Kind`] that is its user.
-const USER: usize = 2;
+/// Time limits are comparable within bands of so many spans: a factor of four.
+const LIMIT_SPANS: u8 = 4;
 
 /// The last one ends after half a year.
 const SPANS: usize = 49;
@@ -49,6 +50,7 @@ const EXPECTED_LOG_SD: f64 = 0.7;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Kind {
     levels: [u64; 5],
+    user: u64,
     /// The span in which it is said to end, and how surely, in hundredths of the logarithm's deviation.
     expected: Option<(u8, u16)>,
     /// The span of its time limit.
@@ -69,6 +71,17 @@ pub(super) struct Forecast {
     left: [OnceCell<Left>; SPANS],
     /// The chance that a job ends in each span, once it has reached that.
     hazard: [f32; SPANS],
+    /// By [`Evidence`]: enough jobs have ended in this span or later.
+    evidence_until: [Option<u8>; 2],
+}
+
+/// Which finished jobs a forecast must rest on.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Evidence {
+    /// Anybody's with a comparable time limit. That is right on average, and enough for scheduling.
+    Comparable,
+    /// The same user's with a comparable limit, or without one the same name. People plan by what rests on these.
+    Similar,
 }
 
 /// Two measures of what is left of a job, as logarithms of seconds.
@@ -139,18 +152,20 @@ impl Kind {
         let family = spec.labels.get("family").cloned();
         let family = family.unwrap_or_else(|| history::family(&spec.name));
         let size = duration::asked_milligpu(job).to_le_bytes();
-        let any = hash(0, b"");
-        let user = hash(hash(any, b"user"), spec.user.as_bytes());
+        let of_user = |wider| hash(hash(wider, b"user"), spec.user.as_bytes());
+        let any = hash(0, limit.map(|span| span / LIMIT_SPANS).as_slice());
+        let user = of_user(hash(0, b""));
         let name = hash(user, family.as_bytes());
         let said = [expected.map(|(span, _)| span), limit].map(|span| span.unwrap_or(u8::MAX));
         Self {
             levels: [
                 any,
                 hash(any, &size),
-                user,
-                name,
+                of_user(any),
+                limit.map_or(name, |span| hash(name, &[span])),
                 hash(hash(name, &size), &said),
             ],
+            user,
             expected,
             limit,
         }
@@ -171,15 +186,14 @@ impl Durations {
         self.count(kind, span..span + 1, 1.0);
         if let Some((expected, _)) = kind.expected {
             let before = self.overrun(kind);
-            let (jobs, spans) = self.overruns.change(kind.levels[USER]);
+            let (jobs, spans) = self.overruns.change(kind.user);
             let kept = ESTIMATES_MEMORY / jobs.max(ESTIMATES_MEMORY);
             (*jobs, *spans) = (
                 *jobs * kept + 1.0,
                 *spans * kept + f32::from(span) - f32::from(expected),
             );
             if self.overrun(kind) != before {
-                self.forecasts
-                    .retain(|other, _| other.levels[USER] != kind.levels[USER]);
+                self.forecasts.retain(|other, _| other.user != kind.user);
             }
         }
         self.forecasts.remove(kind);
@@ -215,7 +229,7 @@ impl Durations {
     /// By how many spans the jobs of this kind's user outlast their `expected`. Early ends earn nothing: many are crashes.
     fn overrun(&self, kind: &Kind) -> u8 {
         self.overruns
-            .get(kind.levels[USER])
+            .get(kind.user)
             .map_or(0, |(jobs, spans)| (spans / (jobs + 0.5)).round() as u8)
     }
 
@@ -268,14 +282,6 @@ impl Durations {
             })
     }
 
-    /// True if enough jobs have finished after running at least this long. Otherwise a forecast is only the built-in prior.
-    pub(super) fn has_evidence(&self, worked_ms: u64) -> bool {
-        self.tables.get(hash(0, b"")).is_some_and(|all_jobs| {
-            let later = all_jobs.spans.iter().skip(span(worked_ms).into());
-            later.map(|(_, ended)| ended).sum::<f32>() >= LEAN / 2.0
-        })
-    }
-
     /// What may be expected of jobs of a kind.
     pub(super) fn forecast(&mut self, kind: &Kind) -> &Forecast {
         if self.forecasts.len() > MAX_KINDS {
@@ -288,6 +294,13 @@ impl Durations {
             Box::new(Forecast {
                 left: [const { OnceCell::new() }; SPANS],
                 hazard: hazards(&self.tables, &Kind { expected, ..*kind }),
+                evidence_until: [0, if kind.limit.is_some() { 2 } else { 3 }].map(|widest| {
+                    // Of jobs with a time limit, learned state from before 0.5.0 has only the narrowest level.
+                    let levels = [kind.levels[widest], kind.levels[4]].into_iter();
+                    levels
+                        .filter_map(|level| self.tables.get(level)?.evidence_until())
+                        .max()
+                }),
             })
         };
         self.forecasts.entry(*kind).or_insert_with(make)
@@ -328,7 +341,23 @@ fn around(median: u8, log_sd: f32) -> [f32; SPANS] {
     std::array::from_fn(|span| 1.0 - (log_beyond(span + 1) - before(span)).exp())
 }
 
+impl Table {
+    fn evidence_until(&self) -> Option<u8> {
+        let mut later = 0.0;
+        let span = self.spans.iter().rposition(|(_, ended)| {
+            later += ended;
+            later >= LEAN / 2.0
+        });
+        span.map(|span| span as u8)
+    }
+}
+
 impl Forecast {
+    /// True if enough comparable jobs have finished after running at least this long. Otherwise this is only the built-in prior.
+    pub(super) fn has_evidence(&self, worked_ms: u64, evidence: Evidence) -> bool {
+        self.evidence_until[evidence as usize] >= Some(span(worked_ms))
+    }
+
     /// The seconds within which this share of the jobs end that have run for so long.
     pub(super) fn quantile_s(&self, worked_ms: u64, share: f64) -> f64 {
         let (worked_s, mut alive) = (worked_ms as f64 / 1000.0, 1.0);
@@ -371,6 +400,7 @@ mod tests {
     fn kind(user: u64, name: u64) -> Kind {
         Kind {
             levels: [0, 1, 10 + user, 100 * user + name, 10_000 * user + name],
+            user,
             expected: None,
             limit: None,
         }

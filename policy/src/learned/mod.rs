@@ -22,6 +22,7 @@ pub mod network;
 mod order;
 pub mod placement;
 mod ranking;
+mod runtimes;
 mod starts;
 mod timers;
 mod turn;
@@ -405,13 +406,7 @@ impl Learned {
             .filter(|_| self.backlog.duty == Duty::Review);
         Proposal {
             resizes: resizes.chain(reviewed).cloned().collect(),
-            bundles: [
-                order.first.clone(),
-                sizes,
-                order.last.clone(),
-                order.moves.clone(),
-            ]
-            .concat(),
+            bundles: [&order.first[..], &sizes, &order.last, &order.moves].concat(),
             rest: if !self.backlog.only_starts() && sized.iter().rev().any(waits) {
                 Rest::Nothing
             } else {
@@ -421,6 +416,9 @@ impl Learned {
             by_priority: ByPriority::IfCheap,
             wake_ms: order.wake_ms,
             sizes_jobs: !sized.is_empty(),
+            runtimes: Some(order.runtimes.clone()),
+            expedited: order.expedited.clone(),
+            avoided_models: order.avoided_models.clone(),
             placer: order
                 .agent
                 .clone()

@@ -11,13 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::policy::{ProposedBundle, View};
 use berth_planner::{
-    CapacityCache, Declined, Job, JobIndex, Preemptions, ShapeId, can_wait, may_preempt, would_lose,
+    CapacityCache, Declined, GpuModel, Job, JobIndex, Preemptions, Runtimes, ShapeId, can_wait,
+    may_preempt, would_lose,
 };
-use berth_types::{JobId, NodeId};
+use berth_types::{JobId, NodeId, Sharing};
 
 use super::backlog::Backlog;
 use super::placement::Agent;
-use super::ranking::{Head, PATIENCE_S, Ranking, Tier};
+use super::ranking::{Head, PATIENCE_S, Ranking, Tier, is_brief};
 use super::urgency::{Scales, Urgency};
 use super::victims::{self, Victims};
 use crate::clearing::{Claimant, Clearing, Scratch};
@@ -38,6 +39,8 @@ const SPEED_EVERY_MS: u64 = 1_000;
 pub(super) const MOVES_EVERY_MS: u64 = 300_000;
 /// While somebody waits, urgencies are compared again after so long.
 const LOOK_AGAIN_MS: u64 = 120_000;
+/// The same if no running job could be preempted, resized or shared, so that time alone changes little.
+const LOOK_AGAIN_RIGID_MS: u64 = 3_600_000;
 /// For so long a job waits for elastic ones to shrink, before it evicts others.
 const SHRINKING_S: f64 = 120.0;
 /// A job evicts only those that are less than half as urgent.
@@ -64,6 +67,10 @@ pub struct Order {
     /// Jobs that stop, move or get a neighbour.
     pub(super) touched: BTreeSet<JobId>,
     pub(super) wake_ms: Option<u64>,
+    pub(super) runtimes: Runtimes,
+    pub(super) avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
+    /// Brief jobs that start, by their position.
+    pub(super) expedited: BTreeMap<JobId, usize>,
     /// Places this round's starts, unless all GPUs are equally good.
     pub(super) agent: Option<Agent>,
     /// The rows that the agent's network saw, for each of its decisions.
@@ -105,6 +112,7 @@ struct Round<'v, 'r> {
     speed_looks: usize,
     /// See [`Backlog::only_starts`].
     only_starts: bool,
+    has_movable_jobs: bool,
     /// What elastic jobs hold beyond their least size.
     surplus_milligpu: u64,
     /// What this round's starts take, by queue.
@@ -113,6 +121,8 @@ struct Round<'v, 'r> {
     failed: BTreeSet<Claimant<'v>>,
     preemptions: Preemptions<'v>,
     declined: Declined,
+    /// What the jobs ask for that avoid slow models.
+    avoiding_gpus: f64,
     /// GPUs that will be freed in a second. By model for jobs that run, found when first needed; and with its model for each start.
     running_rates: Vec<f64>,
     started_rates: Vec<(usize, f64)>,
@@ -131,12 +141,13 @@ pub(super) fn decide(
         true => backlog.look_for_moves(view),
         false => (false, None),
     };
+    let mut order = Order {
+        wake_ms,
+        ..Order::default()
+    };
     let is_quiet = view.state.pending.is_empty() && backlog.sharing.is_empty() && !looks_for_moves;
     if is_quiet || backlog.has_only_sized() {
-        return Order {
-            wake_ms,
-            ..Order::default()
-        };
+        return order;
     }
     let job = |id: &JobId| view.state.jobs.get(id);
     let mut scratch = Scratch::with(cache.take(&view.state));
@@ -149,8 +160,10 @@ pub(super) fn decide(
         backlog.sped_ms = view.now_ms;
     }
     let sharing = Vec::from_iter(backlog.sharing.iter().filter_map(job));
+    (order.agent, order.runtimes.ends) = (agent, backlog.predict_ends(view));
     let mut round = Round {
         view,
+        has_movable_jobs: backlog.has_movable_jobs(view),
         ranking: Ranking::new(backlog, view, scales, is_free),
         hosts: None,
         is_free,
@@ -165,13 +178,10 @@ pub(super) fn decide(
         failed: BTreeSet::new(),
         preemptions: Preemptions::with(view, index),
         declined: Declined::default(),
+        avoiding_gpus: 0.0,
         running_rates: Vec::new(),
         started_rates: Vec::new(),
-        order: Order {
-            agent,
-            wake_ms,
-            ..Order::default()
-        },
+        order,
     };
     round.take_heads();
     round.scratch.bar(view, 0);
@@ -201,11 +211,26 @@ impl<'v> Round<'v, '_> {
                 rank: (head.job.spec.priority, head.tier),
             });
             self.foretell(&head);
+            let backfill_ms = self.ranking.known.backfill_ms(head.job, self.view.now_ms);
+            self.order
+                .runtimes
+                .waiting
+                .extend(backfill_ms.map(|ms| (head.job.id, ms)));
             if self.start(&head) || self.start_beside(&head) {
+                if backfill_ms.is_some_and(|ms| is_brief(head.job, ms as f64 / 1000.0)) {
+                    self.order
+                        .expedited
+                        .insert(head.job.id, self.order.weighed.len());
+                }
                 self.ranking.follow(&head);
             } else {
                 blocked += 1;
                 self.block(&head);
+                match self.order.avoided_models.contains_key(&head.job.id) {
+                    // The next one would wait longer, and may take the slow GPUs.
+                    true => self.ranking.follow(&head),
+                    false => self.offer_for_backfill(&head, backfill_ms),
+                }
             }
             // If the planner makes so many starts, it asks again at once by itself.
             if self.order.weighed.len() - blocked >= MAX_PLACED {
@@ -279,6 +304,8 @@ impl<'v> Round<'v, '_> {
     fn start(&mut self, head: &Head<'v>) -> bool {
         let job = head.job;
         let (shape, queue) = (self.scratch.shape(job), self.queue(job));
+        let avoided = self.order.avoided_models.get(&job.id);
+        let shape = avoided.map_or(shape, |models| self.scratch.avoiding(shape, models));
         let claimant = self.scratch.search_for(self.view, job, shape);
         if self.failed.contains(&claimant) || !self.is_within_limit(job) {
             return false;
@@ -342,9 +369,45 @@ impl<'v> Round<'v, '_> {
     }
 
     fn block(&mut self, head: &Head<'v>) {
-        self.wake_at(self.view.now_ms + LOOK_AGAIN_MS);
+        let job = head.job;
+        let may_gain = self.has_movable_jobs
+            || self.order.avoided_models.contains_key(&job.id) && head.waited_s < PATIENCE_S
+            || job.replica.is_some()
+            || self.view.state.sharing(job) != Sharing::Off
+            || self
+                .victims
+                .below(self.view, job, (job.spec.priority, f64::MIN))
+                .next()
+                .is_some();
+        self.wake_at(
+            self.view.now_ms
+                + if may_gain {
+                    LOOK_AGAIN_MS
+                } else {
+                    LOOK_AGAIN_RIGID_MS
+                },
+        );
         self.order.blocked.insert(head.job.id);
         self.queue_up(head);
+    }
+
+    /// The planner may hold back the starts that have taken this job's place. Then it can backfill, and so can those behind it.
+    fn offer_for_backfill(&mut self, head: &Head<'v>, backfill_ms: Option<u64>) {
+        let Some(ms) = backfill_ms.filter(|_| !self.ranking.known.sized.contains(&head.job.id))
+        else {
+            return;
+        };
+        let taken_milligpu: u64 = self.used_milligpu.values().sum();
+        let fitting = taken_milligpu
+            .checked_div(duration::asked_milligpu(head.job))
+            .unwrap_or(0) as usize;
+        let most = fitting
+            .saturating_sub(1)
+            .min(MAX_PLACED.saturating_sub(self.order.last.len()));
+        for id in self.ranking.equal_jobs_behind(head).take(most) {
+            self.order.runtimes.waiting.insert(id, ms);
+            self.order.last.push(ProposedBundle::start(id));
+        }
     }
 
     fn queue_up(&mut self, head: &Head<'v>) {

@@ -11,6 +11,7 @@ mod datasheets;
 mod explain;
 pub mod features;
 mod knowledge;
+mod price;
 mod rule;
 mod speeds;
 
@@ -56,6 +57,8 @@ pub(super) struct Agent {
     conditions: Arc<Summary>,
     weights: [f32; COUNT],
     load: Load,
+    /// False on clusters from before 0.5.0, whose jobs may never have met the slow models.
+    probes: bool,
     /// Of the jobs that the policy has looked at in this round.
     pub(super) outlooks: BTreeMap<JobId, Outlook>,
 }

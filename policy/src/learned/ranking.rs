@@ -22,6 +22,10 @@ const OVERDUE_AGAIN_S: f64 = 86_400.0;
 /// A job is brief if it should take less than so many GPU-seconds.
 const BRIEF_S: f64 = 14_400.0;
 
+pub(super) fn is_brief(job: &Job, runtime_s: f64) -> bool {
+    runtime_s * duration::asked_milligpu(job) as f64 / f64::from(MILLI) < BRIEF_S
+}
+
 /// What comes before urgency; the last goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
@@ -87,7 +91,7 @@ pub(super) struct Ranking<'v, 'r> {
     scales: Scales,
     is_free: &'r dyn Fn(&Job) -> bool,
     /// The most that one node has.
-    node_milligpu: u64,
+    pub(super) node_milligpu: u64,
     /// Queues in which a gang [gathers](Tier::Gathers) nodes.
     gathering: BTreeSet<&'v str>,
     lines: Vec<btree_set::Iter<'r, JobId>>,
@@ -135,6 +139,12 @@ impl<'v, 'r> Ranking<'v, 'r> {
     pub(super) fn follow(&mut self, head: &Head<'v>) {
         let next = self.head(head.line).map(|next| self.behind(next));
         self.heads.extend(next);
+    }
+
+    /// The next jobs of a head's line, as long as they have its forecast.
+    pub(super) fn equal_jobs_behind(&self, head: &Head<'v>) -> impl Iterator<Item = JobId> {
+        let behind = self.lines[head.line].clone().copied();
+        behind.take_while(|id| self.known.kind(*id) == self.known.kind(head.job.id))
     }
 
     /// What the network sees of some of them.
@@ -187,14 +197,13 @@ impl<'v, 'r> Ranking<'v, 'r> {
         let overdue_s = least_s.max(OVERDUE * self.known.longest_turn_s(job, now_ms));
         let milligpu = duration::asked_milligpu(job);
         let (is_new, is_gang) = (job.past.is_empty(), milligpu > self.node_milligpu);
-        let gpu_s = urgency::time(left).exp() * milligpu as f64 / f64::from(MILLI);
         if job.replica.is_some() {
             Tier::Serves
         } else if self.view.state.is_overdue(job, now_ms)
             || waited_s > overdue_s * if is_new && !is_gang { 2.0 } else { 1.0 }
         {
             Tier::First
-        } else if is_new && !is_gang && gpu_s < BRIEF_S {
+        } else if is_new && !is_gang && is_brief(job, urgency::time(left).exp()) {
             Tier::Brief
         } else if waited_s > overdue_s {
             Tier::Overdue

@@ -10,6 +10,7 @@ use berth_planner::{Capacity, Job, MAX_WAITING, Notes, Shape, Shapes};
 use berth_types::units::duration as words;
 use berth_types::{ExpectedStart, JobId, NO_LIMIT, Sharing};
 
+use super::durations::Evidence;
 use super::ranking::{Head, Ranking, Tier};
 use crate::duration;
 use crate::notes::{Memory, hash};
@@ -86,8 +87,7 @@ fn left_s(ranking: &mut Ranking<'_, '_>, job: &Job, now_ms: u64) -> [f64; FUTURE
     }
     let first = (hash(0, &job.id.0.to_le_bytes()) >> 16) as f64 / (1u64 << 48) as f64;
     let worked_ms = duration::worked_ms(job, now_ms);
-    let has_evidence = ranking.known.has_evidence(worked_ms);
-    let forecast = ranking.known.forecast(job).filter(|_| has_evidence);
+    let forecast = ranking.known.evidence(job, worked_ms, Evidence::Similar);
     let most_s = job
         .deadline_ms()
         .map_or(f64::MAX, |ms| ms.saturating_sub(now_ms) as f64 / 1000.0);
@@ -369,7 +369,11 @@ impl Starts {
                 continue;
             };
             // The errors of estimates from time limits alone would distort later predictions.
-            if ranking.known.has_evidence(0) {
+            if ranking
+                .known
+                .evidence(job, 0, Evidence::Comparable)
+                .is_some()
+            {
                 self.open.entry(job.id).or_insert((view.now_ms, estimate_s));
             }
             standing.expected = Some(self.expected(estimate_s, view.now_ms));

@@ -148,6 +148,8 @@ impl From<&QueueView> for v1::Queue {
             tier: q.terms.tier,
             preemptible: q.terms.preemptible,
             admins_raise: q.terms.admins_raise,
+            strict_backfill: q.terms.strict_backfill,
+            strict_fair_share: q.terms.strict_fair_share,
         }
     }
 }
@@ -197,6 +199,8 @@ impl TryFrom<v1::Queue> for QueueView {
                 tier: q.tier,
                 preemptible: q.preemptible,
                 admins_raise: q.admins_raise,
+                strict_backfill: q.strict_backfill,
+                strict_fair_share: q.strict_fair_share,
             },
         })
     }

@@ -258,6 +258,12 @@ pub struct QueueTerms {
     /// Only admins set a priority above 0.
     #[serde(default)]
     pub admins_raise: bool,
+    /// Only time limits let a job backfill ahead of other users' jobs. If unset, that holds on clusters that began before 0.5.0.
+    #[serde(default)]
+    pub strict_backfill: Option<bool>,
+    /// The user with the lowest usage always goes first. If unset, that holds on clusters that began before 0.5.0.
+    #[serde(default)]
+    pub strict_fair_share: Option<bool>,
 }
 
 /// Slurm's UP, DOWN, DRAIN and INACTIVE. Running jobs continue in all of them. Written to the log: the list is append-only.
@@ -290,6 +296,11 @@ impl QueueState {
 }
 
 impl QueueTerms {
+    /// True if they have a setting that masters before 0.5.0 would ignore.
+    pub fn need_0_5(&self) -> bool {
+        self.strict_backfill.or(self.strict_fair_share).is_some()
+    }
+
     /// These terms with a change.
     pub fn with(self, change: &QueueChange) -> Self {
         let max_priority = change.max_priority.or(self.max_priority);

@@ -228,9 +228,11 @@ impl JobIndex {
     /// Running jobs by their ends.
     pub(crate) fn ends(&self, state: &State, trust: Trust) -> &BTreeSet<(When, JobId)> {
         match trust {
-            Trust::Expected => self.running(&self.expected_ends, state, |_, job, now_ms| {
-                release::end(job, now_ms, Trust::Expected)
-            }),
+            Trust::Expected | Trust::Predicted => {
+                self.running(&self.expected_ends, state, |_, job, now_ms| {
+                    release::end(job, now_ms, Trust::Expected)
+                })
+            }
             Trust::Enforced => self.running(&self.enforced_ends, state, |_, job, now_ms| {
                 release::end(job, now_ms, Trust::Enforced)
             }),

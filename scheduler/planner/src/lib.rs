@@ -49,6 +49,7 @@ use berth_state::command::Bundle;
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
+pub use backfill::predicted::Runtimes;
 pub use capacity::cache::CapacityCache;
 pub use capacity::models::GpuModel;
 pub use capacity::shape::{Shape, ShapeId, Shapes};
@@ -64,6 +65,7 @@ pub use index::JobIndex;
 pub use place::elsewhere::Elsewhere;
 pub use place::offers::{
     Choice, Declined, Hardware, MAX_DECLINED, Offer, OfferSearch, Offers, Placer, Supply, Suspects,
+    may_avoid_models,
 };
 pub use place::relocate::relocate;
 pub use place::spare::{Spare, free_places, spare_places};
@@ -91,6 +93,8 @@ pub const MAX_PROMISES: usize = 8;
 pub const IDLE_PAUSE_MS: u64 = 1_000;
 /// The order of waiting jobs is worked out for people at most so often, and less often with many jobs.
 const ORDER_EVERY_MS: u64 = 200;
+/// Expected starts are renewed at least so often.
+const FORESEE_EVERY_MS: u64 = 120_000;
 
 /// Bounds of one round.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,8 +109,7 @@ pub struct PlanLimits {
     /// True if the plan tells why jobs wait and sit where they sit, and what is promised. Without it the plan starts and
     /// stops the same jobs in the same places, and says less, which is most of a round's work when little fits.
     pub explain: bool,
-    /// While the head has waited for less than this, expected durations count for its promise and for those who borrow
-    /// from it; after that only enforced time limits do, since expectations can be wrong.
+    /// With strict backfill: while the head has waited for less than this, the `expected` of its user's jobs counts for its promise.
     pub patience_ms: u64,
     /// True if plans have what the policy has learned.
     pub keep_notes: bool,
@@ -159,7 +162,13 @@ pub struct Plan {
     pub order: Option<QueueOrder>,
     /// Waiting jobs whose first-come turn has come with this plan.
     pub turns: Vec<JobId>,
-    /// Jobs that fit, and wait for a better placement.
+    /// Waiting jobs whose backfill window opens with this plan, each with its predicted wait in milliseconds.
+    pub backfill_windows: BTreeMap<JobId, u64>,
+    /// Starts that only a predicted runtime lets use a backfill reservation.
+    pub backfilled_by_prediction: BTreeSet<JobId>,
+    /// The policy's [`Proposal::expedited`].
+    pub expedited: BTreeMap<JobId, usize>,
+    /// Jobs that wait for a better placement than they may have been offered.
     pub declined: BTreeSet<JobId>,
     /// What the round did.
     pub stats: PlanStats,
@@ -274,6 +283,11 @@ impl Planner {
         } else if limits.explain {
             plan.foreseen = policy.foresee(view);
             plan.order = self.order(view, &proposal, &plan);
+            if self.is_foreseen {
+                plan.wake_ms = plan
+                    .wake_ms
+                    .map(|ms| ms.min(view.now_ms + FORESEE_EVERY_MS));
+            }
         }
         plan
     }

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use berth_types::{ExpectedStart, JobId, NodeId, NodeSpec, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
-use crate::Placer;
 use crate::insight::Insights;
+use crate::{GpuModel, Placer, Runtimes};
 use berth_state::health::Telemetry;
 use berth_state::{Notes, State};
 
@@ -178,6 +178,12 @@ pub struct Proposal {
     pub approval: Option<Approval>,
     /// Chooses the placement of each start with GPUs that has no slots, or whose slots do not hold. Without one, that is the tightest fit.
     pub placer: Option<Arc<dyn Placer>>,
+    /// GPU models on which a job should neither start nor get a backfill reservation, [if it may wait](crate::may_avoid_models).
+    pub avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
+    /// Predictions for backfill.
+    pub runtimes: Option<Runtimes>,
+    /// Jobs that go ahead of other users' while their own user is within their fair share; the lowest number first.
+    pub expedited: BTreeMap<JobId, usize>,
 }
 
 /// Whether a policy preempts jobs for a higher priority.

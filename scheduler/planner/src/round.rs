@@ -1,6 +1,7 @@
 //! One round: the walk through a proposal.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use berth_state::command::{Bundle, Start};
 use berth_state::teams::{Allocated, LaneKey};
@@ -8,13 +9,15 @@ use berth_state::{Asked, Job, PendingKey, milligpu_of};
 use berth_types::{JobId, JobSpec, TaskPlacement, TeamId};
 use imbl::OrdSet;
 
-use crate::backfill::promise::{self, Promise};
+use crate::backfill::predicted::Runtimes;
+use crate::backfill::promise::Promise;
 use crate::capacity::cache::CapacityCache;
 use crate::capacity::memory::MostMemory;
 use crate::capacity::shape::{ShapeId, Shapes};
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::holds::Holds;
+use crate::guarantees::overload::Overload;
 use crate::place::Placed;
 use crate::policy::{Action, ByPriority, Proposal, ProposedBundle, View};
 use crate::queues::lane::is_start;
@@ -23,7 +26,8 @@ use crate::queues::{QueueIndex, Queues, own_milligpu};
 use crate::review::Omitted;
 use crate::teams::limits::TeamMemo;
 use crate::{
-    Choice, Declined, IDLE_PAUSE_MS, JobIndex, Placer, Plan, PlanLimits, Preemptions, kept_size,
+    Choice, Declined, GpuModel, IDLE_PAUSE_MS, JobIndex, Placer, Plan, PlanLimits, Preemptions,
+    kept_size,
 };
 
 /// What a round has found out about a shape.
@@ -85,9 +89,12 @@ pub(crate) struct Round<'a> {
     /// See [`bar`](Self::bar).
     pub(crate) barring: (u64, Vec<usize>),
     pub(crate) holds: Holds<'a>,
+    pub(crate) overloads: BTreeMap<LaneKey<'a>, Rc<Overload<'a>>>,
     pub(crate) preemptions: Preemptions<'a>,
     pub(crate) by_priority: ByPriority,
     pub(crate) placer: Option<&'a dyn Placer>,
+    avoided_models: Option<&'a BTreeMap<JobId, Vec<GpuModel>>>,
+    pub(crate) runtimes: Option<&'a Runtimes>,
     /// The placer's latest choice for each job, with the tasks that it chose.
     pub(crate) choices: BTreeMap<JobId, (Choice, Vec<TaskPlacement>)>,
     pub(crate) declined: Declined,
@@ -136,9 +143,12 @@ impl<'a> Round<'a> {
             reserved: view.state.reservations.len(),
             barring: (0, Vec::new()),
             holds: Holds::default(),
+            overloads: BTreeMap::new(),
             preemptions: Preemptions::with(view, index),
             by_priority: ByPriority::Never,
             placer: None,
+            runtimes: None,
+            avoided_models: None,
             choices: BTreeMap::new(),
             declined: Declined::default(),
             starts_proposed: 0,
@@ -154,6 +164,9 @@ impl<'a> Round<'a> {
         self.tells_reasons = self.limits.explain && !omitted.reasons;
         self.by_priority = proposal.by_priority;
         self.placer = proposal.placer.as_deref();
+        self.avoided_models = Some(&proposal.avoided_models);
+        self.runtimes = proposal.runtimes.as_ref();
+        self.plan.expedited.clone_from(&proposal.expedited);
         if self.view.state.alarm.is_none() {
             self.start_reserved(Some(proposal));
             self.evict_drained();
@@ -161,7 +174,10 @@ impl<'a> Round<'a> {
             self.replace_workers();
             self.take_turns(proposal);
             if self.view.state.has_guarantees() && self.plan.stats.starts > 0 {
+                // A job is also passed on the models that it avoids.
+                let avoided = self.avoided_models.take();
                 self.find_turns(!omitted.review);
+                self.avoided_models = avoided;
             }
             if self.limits.lends && !omitted.loans && !self.plan.stats.cut && !self.awaits_loans {
                 self.lend(proposal.sizes_jobs);
@@ -183,7 +199,7 @@ impl<'a> Round<'a> {
     pub(crate) fn finish(mut self) -> Plan {
         self.plan.stats.shapes = self.shapes.len();
         self.plan.stats.node_checks = self.checks;
-        self.plan.declined = self.declined.jobs;
+        self.plan.declined.append(&mut self.declined.jobs);
         let mut told = self.promises.into_iter().map(|promise| promise.told);
         self.plan.reservation = told.next();
         self.plan.further = told.collect();
@@ -344,7 +360,22 @@ impl<'a> Round<'a> {
     /// What a job asks for, on the GPU models that its limits leave it now.
     pub(crate) fn shape_of(&mut self, job: &'a Job) -> ShapeId {
         let shape = self.requested_shape(job);
-        self.within_model_limits(job, shape).unwrap_or(shape)
+        let shape = self.within_model_limits(job, shape).unwrap_or(shape);
+        let Some(avoided) = self.models_avoided_by(job) else {
+            return shape;
+        };
+        let narrowed = self.shapes.avoiding(shape, avoided, &self.capacity);
+        self.memos.resize_with(self.shapes.len(), Memo::default);
+        if !self.fits_when_empty(narrowed) || self.is_shut_out(job, narrowed) {
+            return shape;
+        }
+        self.plan.declined.insert(job.id);
+        narrowed
+    }
+
+    pub(crate) fn models_avoided_by(&self, job: &Job) -> Option<&'a [GpuModel]> {
+        let avoided = self.avoided_models?.get(&job.id)?;
+        crate::may_avoid_models(self.view, job).then_some(avoided)
     }
 
     fn requested_shape(&mut self, job: &'a Job) -> ShapeId {
@@ -370,10 +401,6 @@ impl<'a> Round<'a> {
         let shape = kept.filter(is_possible).unwrap_or(shape);
         self.last_shape = Some((job.id, shape));
         shape
-    }
-
-    pub(crate) fn leeway(&self, job: &Job) -> Leeway {
-        promise::leeway(&self.promises, job, self.view)
     }
 
     /// A job takes these places, of its queue's as well.
@@ -454,8 +481,21 @@ impl<'a> Round<'a> {
         }
     }
 
-    pub(crate) fn wait(&mut self, job: JobId, reason: WaitReason) {
+    pub(crate) fn wait(&mut self, job: JobId, mut reason: WaitReason) {
         if self.tells_why() {
+            if matches!(reason.code, WaitCode::Resources | WaitCode::Priority)
+                && self.plan.declined.contains(&job)
+                && let Some(avoided) = self.avoided_models.and_then(|all| all.get(&job))
+            {
+                let names = Vec::from_iter(avoided.iter().map(|model| &*model.name)).join(" or ");
+                reason = WaitReason::new(
+                    WaitCode::Policy,
+                    format!(
+                        "waits for faster GPUs than {names} (`gpu_types` chooses the model instead): {}",
+                        reason.text
+                    ),
+                );
+            }
             // The first one is why it did not start; what is found later stands behind it.
             self.plan.waiting.entry(job).or_insert(reason);
         }
@@ -485,6 +525,7 @@ impl<'a> Round<'a> {
         }
         self.spent_before
             .get_or_insert((self.plan.stats.looked_at, self.checks));
+        self.open_backfill_windows(&bundle.starts);
         self.review_holds(&bundle);
         self.plan.stats.starts += bundle.starts.len();
         self.plan.stats.evictions += bundle.evictions.len();

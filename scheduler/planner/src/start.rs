@@ -58,7 +58,8 @@ impl<'a> Round<'a> {
         self.rule_out_by_memory(shape);
         let request = &self.within_team_limits(job, shape, request.within(&job.spec, headroom));
         let (mut leeway, mut found) = self.look(job, shape, request);
-        if matches!(found, Ok(Some(_))) && !self.deferred.is_empty() {
+        let has_room = matches!(found, Ok(Some(_)));
+        if has_room && !self.deferred.is_empty() {
             self.promise_deferred();
             (leeway, found) = self.look(job, shape, request);
         }
@@ -75,9 +76,10 @@ impl<'a> Round<'a> {
                 let failed = &mut self.memos[shape.index()].failed;
                 if request.is_least(&job.spec) && !failed.iter().any(|failed| failed.covers(leeway))
                 {
-                    let lacks_room = self
-                        .capacity
-                        .lacks_room(self.shapes.get(shape), &mut self.checks);
+                    let lacks_room = !has_room
+                        && self
+                            .capacity
+                            .lacks_room(self.shapes.get(shape), &mut self.checks);
                     failed.push(if lacks_room { Leeway::ALL } else { leeway });
                 }
                 if self.reclaim(job, shape) {
@@ -161,6 +163,7 @@ impl<'a> Round<'a> {
                 self.capacity.give(&other.spec.groups, tasks);
             }
         }
+        let found = found.filter(|placed| self.leaves_owed_gpus(&holds, &placed.tasks));
         if found.is_none() && request.is_least(&job.spec) {
             self.memos[shape.index()].held_back.push((leeway, holds));
         }

@@ -161,6 +161,7 @@ impl Leader<'_> {
                 | Command::RecordUsage(_)
                 | Command::RecordNotes(_)
                 | Command::RecordTurns(_)
+                | Command::OpenBackfillWindows(_)
                 | Command::RecordCopy { .. }
                 | Command::RecordStraggling { .. },
                 _,

@@ -261,6 +261,11 @@ impl Leader<'_> {
         if !plan.turns.is_empty() {
             self.proposals.push(Command::RecordTurns(plan.turns), None);
         }
+        if !plan.backfill_windows.is_empty() {
+            let jobs = plan.backfill_windows.into_iter().collect();
+            self.proposals
+                .push(Command::OpenBackfillWindows(jobs), None);
+        }
         for (job, reason) in plan.rejects {
             self.proposals
                 .push(Command::RejectJob { job, reason }, None);

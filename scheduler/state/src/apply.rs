@@ -215,6 +215,7 @@ impl Transition<'_> {
             Command::RecordOperation(step) => self.record_operation(step).into(),
             Command::MoveJobs(moves) => self.move_jobs(moves),
             Command::RecordTurns(jobs) => self.record_turns(jobs),
+            Command::OpenBackfillWindows(jobs) => self.open_backfill_windows(jobs),
             Command::RecordNotes(notes) => self.record_notes(notes),
             Command::AdvanceTrial { serial, reason } => self.advance_trial(*serial, reason).into(),
         }

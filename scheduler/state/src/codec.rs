@@ -40,7 +40,7 @@ pub const MAX_COMMANDS: usize = 65_536;
 /// Holds most commands, so that their buffer need not grow.
 const USUAL_BYTES: usize = 512;
 /// Commands known to this binary.
-const COMMANDS: u32 = 55;
+const COMMANDS: u32 = 56;
 
 /// Bytes that are not what they should be.
 #[derive(Debug, Error)]

@@ -333,6 +333,8 @@ pub enum Command {
     RenewWindows,
     /// A step of an operation that any leader must be able to finish.
     RecordOperation(crate::operations::OperationStep),
+    /// Others backfill ahead of these waiting jobs by predicted runtimes. Each comes with its predicted wait, in milliseconds.
+    OpenBackfillWindows(Vec<(JobId, u64)>),
 }
 
 /// About a node. Written to the log: the list is append-only.
@@ -526,18 +528,24 @@ pub enum PaceNote {
     Hung,
 }
 
+fn config_since(config: &berth_types::SiteConfig) -> u32 {
+    match config.queues.values().any(|queue| queue.terms.need_0_5()) {
+        true => RELEASE_0_5,
+        false => REQUESTS_SINCE,
+    }
+}
+
 impl Command {
     /// The cluster version from which on it may be proposed: older binaries cannot apply it.
     pub fn since(&self) -> u32 {
         match self {
             Command::Bootstrap { .. } => 0,
-            Command::RecordOperation(_) => RELEASE_0_5,
+            Command::RecordOperation(_) | Command::OpenBackfillWindows(_) => RELEASE_0_5,
+            Command::ApplyConfig(config, _) => config_since(config),
             Command::RenewWindows => REQUESTS_SINCE,
             Command::RecordPods(report) if report.since() > RELEASE_0_3 => report.since(),
             Command::SetWindow(window) if window.repeat_ms > 0 => REQUESTS_SINCE,
-            Command::MoveJobs(_) | Command::OrderNode(..) | Command::ApplyConfig(..) => {
-                REQUESTS_SINCE
-            }
+            Command::MoveJobs(_) | Command::OrderNode(..) => REQUESTS_SINCE,
             Command::RecordHealth { findings, .. } if findings.iter().any(is_of_17) => {
                 REQUESTS_SINCE
             }
@@ -588,9 +596,9 @@ impl Command {
             | Command::OrderHealth { .. }
             | Command::ReviewHealth { .. } => 2,
             Command::DeleteQueue { .. } | Command::ScaleJob { .. } => 3,
+            Command::Speculate { .. } => 3,
             Command::RecordPace { .. } | Command::RecordStraggling { .. } => 3,
             Command::RecordCopy { .. } | Command::DemotePolicy { .. } => 3,
-            Command::Speculate { .. } => 3,
             Command::SetTime { .. } => 5,
         }
     }

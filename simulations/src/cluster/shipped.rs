@@ -8,7 +8,7 @@ use berth_config::nearest;
 use crate::input::{InputError, Place, Source};
 
 /// Names and texts.
-const SHIPPED: [(&str, &str); 6] = [
+const SHIPPED: [(&str, &str); 7] = [
     ("sia-het64", include_str!("../../clusters/sia-het64.toml")),
     (
         "sia-hom64-t4",
@@ -18,6 +18,7 @@ const SHIPPED: [(&str, &str); 6] = [
     ("venus", include_str!("../../clusters/venus.toml")),
     ("philly-vc", include_str!("../../clusters/philly-vc.toml")),
     ("lingjun", include_str!("../../clusters/lingjun.toml")),
+    ("kth", include_str!("../../clusters/kth.toml")),
 ];
 
 /// Names of the clusters that come with the program.

@@ -43,7 +43,7 @@ pub struct WorkloadOptions {
     /// The trace format; by default, detected from the start of the file.
     #[arg(long, value_enum)]
     pub format: Option<Format>,
-    /// A cluster file, or the name of a published cluster: sia-het64, sia-hom64-t4, openb, venus, philly-vc, lingjun. For the format
+    /// A cluster file, or the name of a published cluster: sia-het64, sia-hom64-t4, openb, venus, philly-vc, lingjun, kth. For the format
     /// berth, the default is the backup's nodes.
     #[arg(long, value_name = "FILE-OR-NAME")]
     pub cluster: Option<String>,

@@ -93,10 +93,14 @@ pub fn with_its_queues_and_speeds(
 ) -> Result<Option<String>, InputError> {
     let (state, finished) = history(path)?;
     with_speeds(&state, &finished, setting);
+    setting.initial_version = state.initial_version;
     if !setting.cluster.queues.is_empty() || setting.cluster.site.is_some() {
         return Ok(None);
     }
-    if state.teams.is_active() {
+    let mut terms = state.queues.values().flat_map(|queue| &queue.terms);
+    if state.teams.is_active()
+        || setting.guarantees != Guarantees::Off && terms.any(|terms| terms.need_0_5())
+    {
         let mut site = berth_state::query::config(&state);
         // Finished jobs were within their budgets, and a replay's periods would begin on other days.
         site.teams.values_mut().for_each(|team| team.budget = None);

@@ -133,6 +133,7 @@ impl Situation {
         let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
         setting.overheads = costs.overheads();
         setting.scaling = Scaling::Usual;
+        setting.initial_version = state.initial_version;
         setting.until_ms = (!replicas.is_empty()).then_some(until_ms);
         setting.outset = Some(Outset {
             at_ms: now_ms,

@@ -190,7 +190,7 @@ fn swf_processors_are_gpus_and_jobs_that_never_ran_are_left_out() {
     assert_eq!(loaded.skipped, [("it never ran", 1)]);
     let spec = &loaded.trace.jobs[0].spec;
     assert_eq!(
-        (spec.expected_ms, spec.user.as_str(), spec.queue.as_str()),
+        (spec.time_limit_ms, spec.user.as_str(), spec.queue.as_str()),
         (120_000, "user7", "queue2")
     );
     let Truth::Rigid(rigid) = loaded.trace.jobs[1].truth else {
@@ -212,7 +212,7 @@ fn sacct_gives_jobs_and_not_their_steps() {
         [("a step of a job", 1), ("it never started", 1)]
     );
     let spec = &loaded.trace.jobs[0].spec;
-    assert_eq!((spec.user.as_str(), spec.expected_ms), ("ann", 7_200_000));
+    assert_eq!((spec.user.as_str(), spec.time_limit_ms), ("ann", 7_200_000));
     let resources = &spec.groups[0].resources;
     assert_eq!((resources.millicpu, resources.mem_bytes), (8_000, 32 << 30));
 }

@@ -20,6 +20,7 @@ mod preemption;
 mod published;
 mod recorded;
 mod run;
+mod shared;
 mod sia;
 mod teams;
 mod whatif;

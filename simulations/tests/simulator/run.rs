@@ -32,12 +32,12 @@ pub(crate) fn report(cluster: &str, jobs: &str, options: &str) -> Value {
     run_in(folder.path(), &options)
 }
 
-fn write(folder: &Path, name: &str, text: &str) {
+pub(crate) fn write(folder: &Path, name: &str, text: &str) {
     std::fs::write(folder.join(name), text).expect("it can be written");
 }
 
 /// Names with a dot are files of this folder.
-fn run_in(folder: &Path, options: &str) -> Value {
+pub(crate) fn run_in(folder: &Path, options: &str) -> Value {
     let options = options
         .split_whitespace()
         .map(|word| match word.contains('.') {
@@ -255,11 +255,13 @@ fn jobs_that_need_a_pool_to_grow_are_told_where_none_does() {
 }
 
 /// The keys that every run has.
-const KEYS: [&str; 20] = [
+const KEYS: [&str; 22] = [
     "policy",
     "trace",
     "jobs",
     "completed",
+    "timed_out",
+    "waits",
     "avg_jct_s",
     "p50_jct_s",
     "p90_jct_s",

@@ -4,9 +4,9 @@
 //! | file | guarantee |
 //! | --- | --- |
 //! | `preemption` | who is stopped or resized for whom, and only at a checkpoint unless a priority, a quota or a person demands it |
-//! | `backfill` | no start delays a higher priority or an overdue job |
+//! | `backfill` | no start delays a higher priority or, outside its backfill window, the first overdue job |
 //! | `delay` | the oldest job that is passed gets its first-come turn |
-//! | `fair_share` | of two equal jobs, that of the user who has had far less starts first |
+//! | `fair_share` | of two equal jobs, that of the user who has had far less starts first, unless the other user is within their share |
 //! | `teams` | no start passes a limit of a team or a QOS, or a spent budget |
 //! | this one | a round that changes nothing does not ask for the next at once |
 

@@ -140,6 +140,8 @@ impl Imported {
                 user_limit_milligpu: terms.user_limit_milligpu,
                 user_limit_jobs: terms.user_limit_jobs,
                 max_delay_ms: terms.max_delay_ms,
+                strict_backfill: terms.strict_backfill,
+                strict_fair_share: terms.strict_fair_share,
                 fair_share: self.fair_share.unwrap_or(terms.fair_share),
                 min_run_ms: Some(imported.terms.min_run_ms)
                     .filter(|ms| *ms > 0)

@@ -31,7 +31,13 @@ impl<'v> Round<'v, '_> {
                 continue;
             };
             // Its chance may come without a round: with a checkpoint, or the end of another job.
-            self.wake_at(view.now_ms + MOVES_EVERY_MS);
+            // The longer a job has gone without a checkpoint, the less likely one is.
+            let unsaved_ms = if victims::has_saved(view, job) {
+                0
+            } else {
+                duration::worked_ms(job, view.now_ms)
+            };
+            self.wake_at(view.now_ms + MOVES_EVERY_MS.max(unsaved_ms / 4));
             if now >= WORTH_MOVING.0 && victims::yields(view, job) {
                 gains.push(((now - 1.0) / duration::held_milligpu(job) as f64, job));
             }

@@ -1,12 +1,13 @@
 //! The agent's choice, tried on the round's scratch capacity. The planner asks the same agent again, with the real one.
 
-use berth_planner::{Job, Placer, ShapeId};
+use berth_planner::{Job, MAX_DECLINED, Placer, ShapeId, may_avoid_models};
 use berth_types::MILLI;
 
 use super::Round;
 use crate::clearing::Clearing;
 use crate::duration;
-use crate::learned::placement::Outlook;
+use crate::learned::durations::Evidence;
+use crate::learned::placement::{Agent, Outlook};
 use crate::learned::ranking::Head;
 use crate::learned::urgency;
 
@@ -17,8 +18,36 @@ impl<'v> Round<'v, '_> {
     /// Tells the agent what is expected of a job, which the planner may start although it does not fit here.
     pub(super) fn foretell(&mut self, head: &Head<'v>) {
         if let Some(mut agent) = self.order.agent.take() {
-            agent.outlooks.insert(head.job.id, self.outlook(head.job));
+            let outlook = self.outlook(head.job);
+            self.avoid_slow_models(&agent, head.job, &outlook);
+            agent.outlooks.insert(head.job.id, outlook);
             self.order.agent = Some(agent);
+        }
+    }
+
+    fn avoid_slow_models(&mut self, agent: &Agent, job: &'v Job, outlook: &Outlook) {
+        if agent.model_count() < 2
+            || self.order.avoided_models.len() >= MAX_DECLINED
+            || self.ranking.known.sized.contains(&job.id)
+            || !may_avoid_models(self.view, job)
+        {
+            return;
+        }
+        if self.running_rates.is_empty() {
+            self.running_rates = self.release_rates(agent);
+        }
+        let shape = self.scratch.shape(job);
+        let avoided = agent.slow_models(
+            job,
+            outlook,
+            &self.scratch.supply(shape),
+            &self.running_rates,
+            self.avoiding_gpus,
+            duration::asked_milligpu(job) > self.ranking.node_milligpu,
+        );
+        if !avoided.is_empty() {
+            self.avoiding_gpus += duration::asked_milligpu(job) as f64 / f64::from(MILLI);
+            self.order.avoided_models.insert(job.id, avoided);
         }
     }
 
@@ -30,7 +59,8 @@ impl<'v> Round<'v, '_> {
             mean_left_s: left.mean.exp(),
             waited_s,
             peak_bytes: known.families.peak_bytes(job),
-            has_evidence: job.spec.expected_ms > 0 || known.has_evidence(0),
+            has_evidence: job.spec.expected_ms > 0
+                || known.evidence(job, 0, Evidence::Comparable).is_some(),
             ..Outlook::default()
         }
     }
@@ -85,7 +115,7 @@ impl<'v> Round<'v, '_> {
     }
 
     /// By model: the GPUs that running jobs are expected to free in a second.
-    fn release_rates(&mut self, agent: &crate::learned::placement::Agent) -> Vec<f64> {
+    fn release_rates(&mut self, agent: &Agent) -> Vec<f64> {
         let (state, mut rates) = (&self.view.state, vec![0.0; agent.model_count()]);
         let step = state.active.len().div_ceil(MAX_SAMPLED).max(1);
         for job in state

@@ -38,12 +38,7 @@ pub(super) fn reason(
     let mut others = Vec::from_iter(candidates.iter().filter(|other| other.offer != own.offer));
     others.sort_by(|a, b| a.cost.total_cmp(&b.cost));
     let mut text = Vec::from_iter(Some(readings(own).join(", ")).filter(|text| !text.is_empty()));
-    if others
-        .iter()
-        .any(|other| other.is_eligible && other.cost < own.cost - SAME_COST)
-    {
-        text.push("chosen by the policy network, for the sake of other jobs".to_owned());
-    }
+    text.extend(detour(own, &others).map(str::to_owned));
     for other in others.into_iter().take(MAX_ALTERNATIVES) {
         let name = match other
             .offer
@@ -78,6 +73,23 @@ pub(super) fn reason(
         ));
     }
     text.join("; ")
+}
+
+/// Why a job does not get what would be best for itself.
+fn detour(chosen: &Candidate, others: &[&Candidate]) -> Option<&'static str> {
+    let mut eligible = others.iter().filter(|other| other.is_eligible);
+    if eligible
+        .clone()
+        .any(|other| other.cost < chosen.cost - SAME_COST)
+    {
+        Some("chosen by the policy network, for the sake of other jobs")
+    } else if chosen.is_probe {
+        Some("chosen to measure its family's speed on this model")
+    } else {
+        eligible
+            .any(|other| !other.waits() && other.expected_s < 0.9 * chosen.expected_s)
+            .then_some("leaves the faster GPUs to jobs that gain more from them")
+    }
 }
 
 /// What speaks for or against a candidate.

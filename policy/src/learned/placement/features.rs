@@ -41,7 +41,7 @@ const HOUR_S: f64 = 3_600.0;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load {
     /// The share of its GPUs that is allocated.
-    allocated: f64,
+    pub(super) allocated: f64,
     /// GPUs that jobs wait for, over those that there are.
     queue: f64,
 }

@@ -150,6 +150,7 @@ impl Knowledge {
             conditions,
             weights,
             load: Load::of(&view.state, waiting_milligpu),
+            probes: view.state.initial_version >= berth_types::rules::RELEASE_0_5,
             outlooks: BTreeMap::new(),
         })
     }

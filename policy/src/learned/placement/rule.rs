@@ -1,4 +1,4 @@
-//! The rule: the least expected time to completion, with the work that faults would cost.
+//! The rule: the least expected time to completion, with the work that faults would cost and the [price](super::price) of the GPUs.
 
 use berth_planner::policy::View;
 use berth_planner::{Job, Offer, Offers, Supply};
@@ -7,6 +7,7 @@ use berth_types::MILLI;
 use super::Agent;
 use super::attempts::{self, Lesson};
 use super::conditions::BASE_HAZARD;
+use super::price::gpu_price;
 use super::speeds::{self, Speed};
 use crate::learned::victims::has_saved;
 use crate::{duration, priors};
@@ -26,8 +27,17 @@ const SLACK: f64 = 0.000_3;
 const MIXING: f64 = 0.01;
 /// A model that a family has not run on counts as faster by this share of its uncertainty, so that it gets tried.
 const OPTIMISM: f64 = 0.15;
+/// One in so many short jobs probes a model on which its family's speed is unknown, while the family has this many runs in all. The
+/// upper bound also ends the probing of a model on which its jobs fail.
+const PROBE_EVERY: u64 = 4;
+const PROBE_RUNS: std::ops::Range<f64> = 3.0..20.0;
+/// A probe must run long enough to be measured, and may take so many more GPU-seconds than on the best model.
+const PROBE_MIN_S: f64 = 120.0;
+const PROBE_MAX_COST_S: f64 = 1_800.0;
+/// Below this allocated share of the cluster, nobody needs the slower models.
+const PROBE_MIN_LOAD: f64 = 0.25;
 /// A job waits only for GPUs that are at least so many times as fast, and save it so many seconds.
-const WORTH_WAITING: (f64, f64) = (1.25, 60.0);
+pub(super) const WORTH_WAITING: (f64, f64) = (1.25, 60.0);
 /// It counts on a speedup that is lower than the estimate by so many standard deviations.
 const WAIT_DOUBT: f64 = 1.0;
 /// A job that joins the queue for a model delays later ones, by about this multiple of its own wait.
@@ -39,7 +49,7 @@ const MOVE_S: f64 = 60.0;
 /// Longest wait for GPUs with enough memory. The family's peak may be that of a larger job.
 pub(super) const MEMORY_WAIT_S: f64 = 21_600.0;
 /// A peak above this share of a GPU's memory may have been cut off by it. Memory within this share of another counts as equal.
-const FILLED: f64 = 0.9;
+pub(super) const FILLED: f64 = 0.9;
 
 /// What the policy expects of a job.
 #[derive(Clone, Debug, Default)]
@@ -59,6 +69,11 @@ pub(in crate::learned) struct Outlook {
 }
 
 impl Outlook {
+    /// The wait for GPUs that are freed at this rate. A gang needs its GPUs at once, and a wait that was long will be.
+    pub(super) fn wait_s(&self, gpus: f64, ahead_gpus: f64, rate: f64) -> f64 {
+        (ahead_gpus + gpus * (1.0 + gpus.max(1.0).ln())) / rate + self.waited_s
+    }
+
     /// From the job's request alone.
     pub(super) fn stated(job: &Job) -> Self {
         let left_s = duration::said_ms(job).map_or(USUAL_S.0, |ms| ms as f64 / 1000.0);
@@ -102,9 +117,11 @@ pub(super) struct Candidate {
     /// False if its memory, or the job's past, rules it out.
     pub(super) is_eligible: bool,
     pub(super) risks_time_limit: bool,
+    /// True if it counts as fast as the best model, so that this one gets measured.
+    pub(super) is_probe: bool,
     /// The expected time to completion.
     pub(super) expected_s: f64,
-    /// Its logarithm, with what breaks ties.
+    /// Its logarithm, with the cost to others and what breaks ties.
     pub(super) cost: f64,
 }
 
@@ -258,9 +275,18 @@ impl<'e> Evaluation<'e> {
             mem_bytes: smallest.map_or(0, |model| supply[model].model.mem_bytes),
             is_eligible: true,
             risks_time_limit: false,
+            is_probe: false,
             expected_s: self.left_s() / speed.log.exp(),
             cost: 0.0,
         }
+    }
+
+    /// The logarithm of the factor by which the delay of other jobs adds to this one's own time.
+    fn cost_to_others(&self, agent: &Agent, models: &[usize]) -> f64 {
+        let prices = models
+            .iter()
+            .map(|model| gpu_price(agent, &self.offers.supply[*model], self.speeds[*model]));
+        (self.gpus * prices.sum::<f64>() / models.len().max(1) as f64).ln_1p()
     }
 
     fn fit(&self, model: usize) -> Fit {
@@ -311,19 +337,45 @@ impl<'e> Evaluation<'e> {
         let rework = (hazard + BASE_HAZARD * nodes) * lost_s / DAY_S;
         let expected_s =
             self.left_s() * stretch * (1.0 + rework) + if offer.fetches { FETCH_S } else { 0.0 };
-        let optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs);
         let limit_s = self.job.spec.time_limit_ms as f64 / 1000.0;
+        let risks_time_limit = limit_s > 0.0 && 2.0 * mean_run_s > limit_s;
+        let is_probe = !risks_time_limit && self.is_probe(agent, &candidate, mean_run_s);
+        let optimism = OPTIMISM * candidate.speed.log_sd / (1.0 + candidate.speed.runs)
+            - if is_probe { candidate.log_speed } else { 0.0 };
+        // A model on which the job might reach its time limit gets no discount.
+        let priced = match risks_time_limit {
+            true => (0..self.speeds.len())
+                .map(|model| self.cost_to_others(agent, &[model]))
+                .fold(0.0, f64::max),
+            false => self.cost_to_others(agent, &offer.models),
+        };
         Candidate {
             offer: Some(index),
             hazard: hazard / nodes,
             slack: offer.slack,
-            risks_time_limit: limit_s > 0.0 && 2.0 * mean_run_s > limit_s,
+            risks_time_limit,
+            is_probe,
             expected_s,
-            cost: expected_s.ln() - optimism
+            cost: expected_s.ln() + priced - optimism
                 + SLACK * offer.slack
                 + MIXING * offer.models.len().saturating_sub(1) as f64,
             ..candidate
         }
+    }
+
+    fn is_probe(&self, agent: &Agent, candidate: &Candidate, run_s: f64) -> bool {
+        let job = self.job;
+        agent.probes
+            && job.id.0.is_multiple_of(PROBE_EVERY)
+            && job.first_started_ms.is_none()
+            && job.kind().can_wait_for_better_gpus()
+            && agent.load.allocated >= PROBE_MIN_LOAD
+            && self.outlook.has_evidence
+            && candidate.models.len() == 1
+            && candidate.speed.runs == 0.0
+            && PROBE_RUNS.contains(&self.speeds.iter().map(|speed| speed.runs).sum())
+            && run_s >= PROBE_MIN_S
+            && -self.gpus * run_s * candidate.log_speed.exp_m1() <= PROBE_MAX_COST_S
     }
 
     /// A running job goes only to GPUs that are clearly faster, and only if it opts in to another model, which it is known to work on.
@@ -405,9 +457,7 @@ impl<'e> Evaluation<'e> {
                 && rate > 0.0
                 && later.fit != Fit::No
                 && has_room(&later);
-            // A gang needs its GPUs at once, and a wait that was long will be.
-            let wait_s =
-                (ahead_gpus + self.gpus * (1.0 + self.gpus.max(1.0).ln())) / rate + waited_s;
+            let wait_s = self.outlook.wait_s(self.gpus, ahead_gpus, rate);
             // The same faults and the same spread await it there.
             let expected_s = wait_s + now.expected_s / speedup;
             let cost = now.cost + ((expected_s + WAIT_OF_OTHERS * wait_s) / now.expected_s).ln();

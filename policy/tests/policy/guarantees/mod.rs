@@ -5,6 +5,7 @@ mod limits;
 mod obstacles;
 mod order;
 mod pods;
+mod predictions;
 mod preemption;
 mod teams;
 

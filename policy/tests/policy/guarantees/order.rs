@@ -11,7 +11,7 @@ pub(super) fn site(policy: &str, nodes: &[u16]) -> Site {
     site
 }
 
-fn of(user: &str, expected_ms: u64) -> impl Fn(&mut JobSpec) {
+pub(super) fn of(user: &str, expected_ms: u64) -> impl Fn(&mut JobSpec) {
     move |spec| (spec.user, spec.expected_ms) = (user.to_owned(), expected_ms)
 }
 
@@ -97,11 +97,12 @@ fn a_job_that_can_never_start_holds_nobody_up_and_says_so() {
 }
 
 #[test]
-fn an_endless_stream_of_small_jobs_delays_an_earlier_one_by_the_bound() {
+fn with_strict_backfill_an_endless_stream_of_small_jobs_delays_an_earlier_one_by_the_bound() {
     for policy in policies() {
         for (gpus, limit, user) in [(2, None, "ann"), (2, None, "bo"), (8, Some(2_000), "ann")] {
             let mut site = site(policy, &[gpus]);
             site.set_queue("default", |queue| queue.limit_milligpu = limit);
+            site.set_terms(|terms| terms.strict_backfill = Some(true));
             site.start(1, |_| {});
             let large = site.submit(2, of("ann", 40 * HOUR));
             // Two hours past its turn, and the half hours for which the two jobs that run by then go on.

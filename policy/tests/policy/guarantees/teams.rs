@@ -65,7 +65,7 @@ impl Site {
         site
     }
 
-    fn configure(&mut self, change: impl FnOnce(&mut SiteConfig)) {
+    pub(super) fn configure(&mut self, change: impl FnOnce(&mut SiteConfig)) {
         let mut config = query::config(&self.lab.state);
         change(&mut config);
         assert_eq!(

@@ -138,6 +138,9 @@ impl Cluster {
 
     fn carry_out(&mut self, plan: Plan) {
         self.commit(Command::RecordTurns(plan.turns));
+        self.commit(Command::OpenBackfillWindows(
+            plan.backfill_windows.into_iter().collect(),
+        ));
         let bundles = plan.bundles;
         let result = self.commit(Command::ApplyPlan { plan: 1, bundles });
         let CommandResult::Bundles(results) = result else {

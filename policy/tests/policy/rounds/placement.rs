@@ -281,7 +281,10 @@ fn a_long_job_waits_for_a_fast_gpu_that_is_soon_free_but_never_for_long() {
     assert_eq!(placed, None);
     let plan = site.cluster.ask(&mut *site.policy);
     assert!(
-        plan.waiting[&long].text.contains("waits for h100") && plan.wake_ms.is_some(),
+        plan.waiting[&long]
+            .text
+            .contains("waits for faster GPUs than t4")
+            && plan.wake_ms.is_some(),
         "{:?}",
         plan.waiting
     );

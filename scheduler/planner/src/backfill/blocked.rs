@@ -2,6 +2,7 @@
 
 use berth_types::Epoch;
 
+use crate::backfill::predicted::trust_in;
 use crate::backfill::promise::{self, Promise};
 use crate::backfill::release::{self, Release, Trust};
 use crate::capacity::Leeway;
@@ -11,7 +12,7 @@ use crate::place::place;
 use crate::policy::Backfill;
 use crate::round::Round;
 use crate::{HeadReservation, MAX_PROMISES};
-use berth_state::Job;
+use berth_state::{BackfillPhase, Job};
 
 /// Most shapes whose reason to wait is looked into in one round: a look costs as much as a placement on the empty
 /// cluster. [`why`](crate::why()) looks into any job.
@@ -133,15 +134,20 @@ impl<'a> Round<'a> {
         let state = &self.view.state;
         let waited_ms = now_ms.saturating_sub(job.submitted_ms);
         let is_patient = waited_ms < self.limits.patience_ms && !state.is_overdue(job, now_ms);
-        let trust = if is_patient {
-            Trust::Expected
-        } else {
-            Trust::Enforced
+        let phase = self.backfill_phase(job);
+        let trust = match phase {
+            BackfillPhase::Strict if is_patient => Trust::Expected,
+            _ => trust_in(phase),
         };
         let number = u8::try_from(self.promises.len()).ok()?;
         self.search_for(job);
         let (request, capacity) = (self.shapes.get(shape), &mut self.capacity);
-        let releases = release::coming(state, self.index, &self.plan.bundles, trust);
+        let releases = release::coming(
+            state,
+            self.index,
+            &self.plan.bundles,
+            (trust, self.runtimes),
+        );
         let (told, before) =
             promise::promise(capacity, releases, request, job.id, &mut self.checks)?;
         let released = before
@@ -161,22 +167,32 @@ impl<'a> Round<'a> {
             &promised,
         );
         let text = self.tells_reasons.then(|| self.promise_text(shape, &told));
-        self.promises.push(Promise { told, trust });
+        self.promises.push(Promise { told, trust, phase });
         Some(WaitReason::new(WaitCode::Resources, text?))
     }
 
     pub(crate) fn coming_releases(&self, trust: Trust) -> impl Iterator<Item = Release<'_>> {
-        release::coming(&self.view.state, self.index, &self.plan.bundles, trust)
+        release::coming(
+            &self.view.state,
+            self.index,
+            &self.plan.bundles,
+            (trust, self.runtimes),
+        )
     }
 
-    /// Where and when a job can start soonest by the time limits of what runs.
-    pub(crate) fn soonest(&mut self, job: &Job, shape: ShapeId) -> Option<HeadReservation> {
+    /// Where and when a job can start soonest.
+    pub(crate) fn soonest(
+        &mut self,
+        job: &Job,
+        shape: ShapeId,
+        trust: Trust,
+    ) -> Option<HeadReservation> {
         self.search_for(job);
         let releases = release::coming(
             &self.view.state,
             self.index,
             &self.plan.bundles,
-            Trust::Enforced,
+            (trust, self.runtimes),
         );
         let found = promise::promise(
             &mut self.capacity,

@@ -12,10 +12,10 @@
 //! where there is none, by start, oldest first (then *t* is a start before the promise was first made, and everything
 //! as old ends within the longest run time). Expected durations make a better order, but an attempt that outlasts its
 //! expectation moves back in it, and one that merely claims to be short moves to the front. So they count, for the
-//! order and for borrowing, only while the head has waited for less than
+//! order and for borrowing, only during the head's [window](super::predicted), or with strict backfill while it has waited for less than
 //! [`patience_ms`](crate::PlanLimits::patience_ms).
 //!
-//! **Bound.** The head starts within `patience + D + L` of becoming the head: *D* is the longest time that an attempt
+//! **Bound.** The head starts within `D + L` after that: *D* is the longest time that an attempt
 //! without a limit runs (for *D* up to a day, see [`release`](crate::backfill::release)), *L* the longest limit with its grace.
 //! The tests hold the planner to it. Jobs of higher priority that arrive later go first, as they should, and a new head
 //! is promised anew.
@@ -25,18 +25,18 @@
 //! one that does not fit is the head. So is a job that can only use classes of nodes that no promise covers yet: a
 //! head that waits for one kind of GPU does not leave a gang that waits for another to starve.
 
-use std::sync::Arc;
-
-use berth_state::Job;
-use berth_types::{GroupSpec, JobId, NodeId};
+use berth_state::{BackfillPhase, Job};
+use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 
 use crate::HeadReservation;
-use crate::backfill::release::{Release, Trust, When, duration};
+use crate::backfill::predicted::Gap;
+use crate::backfill::release::{Release, Trust, When};
 use crate::capacity::seat::Access;
 use crate::capacity::shape::Shape;
 use crate::capacity::{Capacity, Leeway};
 use crate::place::{Placed, place};
 use crate::policy::View;
+use crate::round::Round;
 
 /// A place and a time for a job that does not fit yet.
 #[derive(Clone, Debug)]
@@ -45,9 +45,18 @@ pub(crate) struct Promise {
     pub(crate) told: HeadReservation,
     /// What the durations of those who may borrow from it are told by.
     pub(crate) trust: Trust,
+    pub(crate) phase: BackfillPhase,
 }
 
 impl Promise {
+    pub(crate) fn gap(&self) -> Gap {
+        Gap {
+            start_ms: self.told.start_ms,
+            trust: self.trust,
+            phase: self.phase,
+        }
+    }
+
     /// True if it covers one of these classes, which are in ascending order.
     pub(crate) fn concerns(&self, capacity: &Capacity, classes: &[u32]) -> bool {
         let first = self
@@ -116,18 +125,13 @@ impl Search<'_, '_> {
     /// The fewest releases after which the job fits, and its place then. It looks no further ahead than twice as far as it
     /// has to, so that a job costs little that only waits for a few.
     fn fewest(&mut self) -> Option<(usize, Placed)> {
-        let (mut least, mut fits) = (0, 0);
+        let mut least = self.fewest_by_count();
+        let mut fits = least;
         let mut found = loop {
             match self.after(fits) {
                 Some(placed) => break placed,
                 None => {
-                    let is_relevant = |release: &Release<'_>| {
-                        release
-                            .placements()
-                            .any(|task| self.cleared.suits(self.shape, task.node))
-                    };
-                    self.relevant
-                        .extend((&mut self.further).filter(is_relevant).take(fits.max(1)));
+                    (0..fits.max(1)).try_for_each(|_| self.look_further().map(drop));
                     if fits == self.relevant.len() {
                         return None;
                     }
@@ -144,6 +148,39 @@ impl Search<'_, '_> {
         }
         self.go_to(fits);
         Some((fits, found))
+    }
+
+    /// Takes the next release that is of use, and says on how many suitable GPUs it is.
+    fn look_further(&mut self) -> Option<usize> {
+        loop {
+            let release = self.further.next()?;
+            let tasks = release
+                .placements()
+                .filter(|task| self.cleared.suits(self.shape, task.node));
+            if let Some(gpus) = tasks.map(|task| task.gpus.len()).reduce(|a, b| a + b) {
+                self.relevant.push(release);
+                return Some(gpus);
+            }
+        }
+    }
+
+    /// With fewer releases, too few whole GPUs are free.
+    fn fewest_by_count(&mut self) -> usize {
+        let groups = self.shape.groups.iter().zip(self.shape.least());
+        let needed: usize = groups
+            .map(|(group, size)| (group.resources.milligpu / MILLI) as usize * size as usize)
+            .sum();
+        let mut free: usize = self
+            .shape
+            .classes()
+            .map(|class| self.cleared.now.whole_in_class[class as usize] as usize)
+            .sum();
+        while free < needed
+            && let Some(gpus) = self.look_further()
+        {
+            free += gpus;
+        }
+        self.relevant.len()
     }
 
     /// The job's place once the first `count` releases have happened.
@@ -184,15 +221,19 @@ fn tell(
         Some(When::Unknown(_) | When::Outlived(_)) => None,
         None => Some(0),
     };
-    placed
-        .tasks
+    let claims = Vec::from_iter(
+        placed
+            .tasks
+            .iter()
+            .filter_map(|task| cleared.claim(groups, task)),
+    );
+    claims
         .iter()
-        .for_each(|task| cleared.shift(groups, task, -1));
+        .for_each(|claim| cleared.now.amounts.take(&cleared.seats, *claim));
     let waits_for = needed(cleared, &nodes, before);
-    placed
-        .tasks
+    claims
         .iter()
-        .for_each(|task| cleared.shift(groups, task, 1));
+        .for_each(|claim| cleared.now.amounts.give(&cleared.seats, *claim));
     HeadReservation {
         job,
         start_ms,
@@ -248,32 +289,43 @@ fn waits_for_gang_of(promise: &Promise, job: &Job, view: &View) -> bool {
         && awaited.any(|other| other.spec.user == job.spec.user && other.spec.name == job.spec.name)
 }
 
-/// Which promises a job may borrow from if it starts now: those that fall due after it has ended.
-///
-/// Nothing ends a job at its `expected`, so that counts only against jobs of the same user that have no higher priority.
-pub(crate) fn leeway(promises: &[Promise], job: &Job, view: &View) -> Leeway {
-    let (spec, now_ms) = (&job.spec, view.now_ms);
-    let is_own =
-        |other: &Arc<Job>| other.spec.user == spec.user && other.spec.priority <= spec.priority;
-    let mut leeway = Leeway::none_of(promises.len());
-    for (index, promise) in promises.iter().enumerate() {
-        let ends_before = promise.told.start_ms.is_some_and(|start_ms| {
-            let is_believed = spec.expected_ms > 0
-                && (!view.state.has_guarantees()
-                    || view.state.job(promise.told.job).is_some_and(is_own));
-            let duration = duration(
-                spec,
-                if is_believed {
-                    promise.trust
-                } else {
-                    Trust::Enforced
-                },
-            );
-            duration.is_some_and(|duration| now_ms.saturating_add(duration) <= start_ms)
+impl Round<'_> {
+    /// Which promises a job may borrow from if it starts now: those that fall due after it has ended.
+    pub(crate) fn leeway(&self, job: &Job) -> Leeway {
+        let mut leeway = Leeway::none_of(self.promises.len());
+        for (index, promise) in self.promises.iter().enumerate() {
+            if self.fits_gap(job, self.gap_for(job, promise))
+                || promise.told.job == job.id
+                || waits_for_gang_of(promise, job, self.view)
+            {
+                leeway = leeway.with(index);
+            }
+        }
+        leeway
+    }
+
+    /// Only time limits count against a higher priority or class, against a quota, and with strict backfill against another user.
+    pub(crate) fn gap_for(&self, job: &Job, promise: &Promise) -> Gap {
+        let (state, spec, gap) = (&self.view.state, &job.spec, promise.gap());
+        if gap.trust == Trust::Enforced || gap.start_ms.is_none() || !state.has_guarantees() {
+            return gap;
+        }
+        let is_believed = state.job(promise.told.job).is_some_and(|head| {
+            if gap.trust == Trust::Expected {
+                head.spec.user == spec.user && head.spec.priority <= spec.priority
+            } else if self.queues.lane_of(&head.spec) == self.queues.lane_of(spec) {
+                head.spec.priority <= spec.priority
+            } else {
+                state.class_of(&head.spec) <= state.class_of(spec)
+                    && !self.has_quota_against(head, job, |_| true)
+            }
         });
-        if ends_before || promise.told.job == job.id || waits_for_gang_of(promise, job, view) {
-            leeway = leeway.with(index);
+        match is_believed {
+            true => gap,
+            false => Gap {
+                trust: Trust::Enforced,
+                ..gap
+            },
         }
     }
-    leeway
 }

@@ -5,6 +5,7 @@ use berth_types::{Attempt, AttemptPhase, GroupSpec, JobId, JobSpec, TaskPhase, T
 use berth_state::command::Bundle;
 use berth_state::{Job, State};
 
+use super::predicted::{Runtimes, runtime_ms};
 use crate::index::{JobIndex, NEVER};
 
 /// An attempt without a known duration that has run for longer than this may be one that never ends, such as a
@@ -18,7 +19,12 @@ pub(crate) enum Trust {
     Expected,
     /// Only its limit, which is enforced: nobody outlasts it, and nobody gains by claiming to be short.
     Enforced,
+    /// The policy's [prediction](super::predicted), else what its submitter expects, else its limit.
+    Predicted,
 }
+
+/// A trust, with the policy's predictions.
+pub(crate) type Basis<'r> = (Trust, Option<&'r Runtimes>);
 
 /// When something is expected to end. Ordered by what is waited for first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,9 +91,9 @@ pub(crate) fn releases<'r>(
     state: &'r State,
     index: &'r JobIndex,
     bundles: &'r [Bundle],
-    trust: Trust,
+    basis: Basis<'r>,
 ) -> impl Iterator<Item = Release<'r>> {
-    let running = index.ends(state, trust).iter().filter_map(|&(when, id)| {
+    let running = ends(state, index, basis).filter_map(|(when, id)| {
         let job = state.job(id)?;
         Some(Release {
             when,
@@ -96,7 +102,7 @@ pub(crate) fn releases<'r>(
             held: Held::Attempt(job.attempt.as_deref()?),
         })
     });
-    let mut others = Vec::from_iter(unstarted(state, bundles, index.now_ms, trust));
+    let mut others = Vec::from_iter(unstarted(state, bundles, index.now_ms, basis));
     others.sort_by_key(Release::turn);
     let (mut running, mut others) = (running.peekable(), others.into_iter().peekable());
     std::iter::from_fn(move || {
@@ -109,19 +115,40 @@ pub(crate) fn releases<'r>(
     })
 }
 
+/// Running jobs by their ends. Predictions that leave some out are ignored.
+fn ends<'r>(
+    state: &'r State,
+    index: &'r JobIndex,
+    (trust, runtimes): Basis<'r>,
+) -> impl Iterator<Item = (When, JobId)> {
+    let predicted = runtimes
+        .map(|runtimes| &runtimes.ends)
+        .filter(|ends| trust == Trust::Predicted && ends.len() == state.active.len());
+    let stated = predicted.is_none().then(|| index.ends(state, trust));
+    let predicted = predicted
+        .into_iter()
+        .flatten()
+        .map(|&(at_ms, id)| match at_ms {
+            Runtimes::UNKNOWN => (When::Unknown(0), id),
+            _ => (When::At(at_ms.max(index.now_ms)), id),
+        });
+    predicted.chain(stated.into_iter().flatten().copied())
+}
+
 /// What reservations and the starts of these bundles will release, in any order.
 pub(crate) fn unstarted<'r>(
     state: &'r State,
     bundles: &'r [Bundle],
     now_ms: u64,
-    trust: Trust,
+    basis: Basis<'r>,
 ) -> impl Iterator<Item = Release<'r>> {
     let reserved = state
         .reservations
         .iter()
         .filter_map(move |(id, reservation)| {
-            let spec = &state.jobs.get(id)?.spec;
-            let when = yet_to_start(spec, now_ms, reservation.since_ms, trust);
+            let job @ Job { spec, .. } = &**state.job(*id)?;
+            let when = yet_to_start(state, job, now_ms, basis)
+                .unwrap_or(When::Unknown(reservation.since_ms));
             Some(Release {
                 when,
                 job: *id,
@@ -129,7 +156,7 @@ pub(crate) fn unstarted<'r>(
                 held: Held::Places(&reservation.placements),
             })
         });
-    planned(state, bundles, now_ms, trust).chain(reserved)
+    planned(state, bundles, now_ms, basis).chain(reserved)
 }
 
 /// What the starts of this round will release. A start of an evicted job is its reservation's, until then.
@@ -137,13 +164,13 @@ fn planned<'r>(
     state: &'r State,
     bundles: &'r [Bundle],
     now_ms: u64,
-    trust: Trust,
+    basis: Basis<'r>,
 ) -> impl Iterator<Item = Release<'r>> {
     bundles
         .iter()
         .flat_map(|bundle| bundle.starts.iter().map(move |start| (bundle, start)))
         .filter_map(move |(bundle, start)| {
-            let spec = &state.jobs.get(&start.job)?.spec;
+            let job @ Job { spec, .. } = &**state.job(start.job)?;
             // A ready reservation is among the releases already.
             let reservation = state.reservations.get(&start.job);
             if reservation.is_some_and(|reserved| reserved.placements == start.placements) {
@@ -155,7 +182,7 @@ fn planned<'r>(
                 .iter()
                 .find(|eviction| eviction.job == start.job);
             let kept = eviction.map_or(0, |eviction| eviction.keeps.len());
-            let when = yet_to_start(spec, now_ms, now_ms, trust);
+            let when = yet_to_start(state, job, now_ms, basis).unwrap_or(When::Unknown(now_ms));
             Some(Release {
                 when,
                 job: start.job,
@@ -170,9 +197,9 @@ pub(crate) fn coming<'r>(
     state: &'r State,
     index: &'r JobIndex,
     bundles: &'r [Bundle],
-    trust: Trust,
+    basis: Basis<'r>,
 ) -> impl Iterator<Item = Release<'r>> {
-    releases(state, index, bundles, trust).filter(|release| {
+    releases(state, index, bundles, basis).filter(|release| {
         release.when.at_ms().is_some()
             || state
                 .job(release.job)
@@ -180,11 +207,13 @@ pub(crate) fn coming<'r>(
     })
 }
 
-fn yet_to_start(spec: &JobSpec, now_ms: u64, since_ms: u64, trust: Trust) -> When {
-    match duration(spec, trust) {
-        Some(duration) => When::At(now_ms.saturating_add(duration)),
-        None => When::Unknown(since_ms),
-    }
+fn yet_to_start(
+    state: &State,
+    job: &Job,
+    now_ms: u64,
+    (trust, runtimes): Basis<'_>,
+) -> Option<When> {
+    runtime_ms(state, runtimes, job, trust).map(|ms| When::At(now_ms.saturating_add(ms)))
 }
 
 /// How long an attempt of this job will run, if that can be told.
@@ -192,7 +221,9 @@ pub(crate) fn duration(spec: &JobSpec, trust: Trust) -> Option<u64> {
     let limit = enforced_duration(spec);
     match (spec.expected_ms, trust) {
         (0, _) | (_, Trust::Enforced) => limit,
-        (expected, Trust::Expected) => Some(limit.map_or(expected, |limit| limit.min(expected))),
+        (expected, Trust::Expected | Trust::Predicted) => {
+            Some(limit.map_or(expected, |limit| limit.min(expected)))
+        }
     }
 }
 

@@ -138,6 +138,7 @@ pub struct Shapes<'a> {
     by_size: BTreeMap<(ShapeId, u32), ShapeId>,
     by_bars: BTreeMap<(ShapeId, u64), ShapeId>,
     by_models: BTreeMap<(ShapeId, Vec<&'a str>), ShapeId>,
+    by_avoided: BTreeMap<(ShapeId, Vec<bool>), ShapeId>,
     shapes: Vec<Shape<'a>>,
 }
 
@@ -245,6 +246,27 @@ impl<'a> Shapes<'a> {
                         };
                     }
                 }
+                push(&mut self.shapes, shape)
+            })
+    }
+
+    /// A copy without exactly these models, for each group that can use another.
+    pub fn avoiding(
+        &mut self,
+        id: ShapeId,
+        avoided: &[crate::GpuModel],
+        capacity: &crate::Capacity,
+    ) -> ShapeId {
+        let kept = capacity
+            .models
+            .all
+            .iter()
+            .map(|model| !avoided.contains(model));
+        *self
+            .by_avoided
+            .entry((id, kept.collect()))
+            .or_insert_with_key(|(_, kept)| {
+                let shape = capacity.narrowed(&self.shapes[id.index()], &|model| kept[model]);
                 push(&mut self.shapes, shape)
             })
     }

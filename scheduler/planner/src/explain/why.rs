@@ -435,7 +435,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
             text = format!("{text}; {first}");
         }
         let index = crate::JobIndex::at(self.state, self.now_ms);
-        let releases = release::releases(self.state, &index, &[], Trust::Expected);
+        let releases = release::releases(self.state, &index, &[], (Trust::Expected, None));
         let soonest = promise::promise(&mut capacity, releases, shape, self.job.id, &mut 0);
         let unblock = soonest.map_or_else(
             || self.unforeseen_end().to_owned(),

@@ -3,6 +3,8 @@
 //!
 //! Among the waiting jobs of one queue and priority that want the same nodes, that is the oldest as soon as a later job runs there. It is also as many of
 //! each user's oldest as would fit in the place of that user's later jobs. Between users fair share decides beyond that, unless it is off.
+//!
+//! For a user who is [above their share](super::overload), only their own starts of this round count as later jobs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,7 +52,13 @@ fn passers<'a>(
         let (latest, classes) = passers
             .entry((state.lane_of(&start.job.spec), start.job.spec.priority))
             .or_default();
-        *latest = start.job.id.max(*latest);
+        // It may have been the oldest. Then that is now a later job, which the running ones have passed, too.
+        let hands_on = start.job.delay.turn_ms.is_some() && start.job.delay.window.is_some();
+        *latest = if hands_on {
+            JobId(u64::MAX)
+        } else {
+            start.job.id.max(*latest)
+        };
         classes.insert(start.class);
     }
     passers
@@ -163,6 +171,9 @@ impl<'a> Round<'a> {
         let state = &self.view.state;
         let is_fair = state.has_fair_share(lane.0);
         let user = |job: &'a Job| if is_fair { job.spec.user.as_str() } else { "" };
+        let overload = self.overload(*lane);
+        let is_contested = classes.iter().any(|class| overload.classes.contains(class));
+        let is_above = |job: &Job| is_contested && overload.above.contains(job.spec.user.as_str());
         let competes = |placed: &&Placed<'a>| {
             classes.binary_search(&placed.class).is_ok()
                 && placed.job.spec.priority == *priority
@@ -173,21 +184,29 @@ impl<'a> Round<'a> {
         // By user: what later jobs hold, less what earlier waiting ones would take of it.
         let mut room: BTreeMap<&str, i128> = BTreeMap::new();
         for jobs in rivals.chunk_by(|a, b| user(a) == user(b)) {
-            let held: u64 = jobs.iter().map(|job| amount(job, *by_gpus)).sum();
+            let counts = |job: &&&Job| !is_above(job) || job.is_pending();
+            let held: u64 = jobs
+                .iter()
+                .filter(counts)
+                .map(|job| amount(job, *by_gpus))
+                .sum();
             *room.entry(user(jobs[0])).or_default() += i128::from(held);
         }
         let (mut later, mut is_oldest) = (rivals.into_iter().peekable(), true);
         while let Some((key, line)) = waiting.pop().filter(|(key, _)| key.priority.0 == *priority) {
             while let Some(earlier) = later.next_if(|job| job.id < key.job) {
-                *room.entry(user(earlier)).or_default() -= i128::from(amount(earlier, *by_gpus));
+                if !is_above(earlier) || earlier.is_pending() {
+                    *room.entry(user(earlier)).or_default() -=
+                        i128::from(amount(earlier, *by_gpus));
+                }
             }
             let Some(job) = later.peek().and(state.job(key.job)) else {
                 return;
             };
             let room = room.entry(user(job)).or_default();
 
-            // One that waits for its user's limit does not stand in for other users' jobs.
-            let is_limited = self.queues.at_user_limit(&job.spec).is_some();
+            // One that waits for its user's limit or share does not stand in for other users' jobs.
+            let is_limited = self.queues.at_user_limit(&job.spec).is_some() || is_above(job);
             if *room <= 0 && (!is_oldest || is_limited)
                 || self.is_line_shut_out(job)
                 || self.is_line_at_team_limit(job)

@@ -3,6 +3,9 @@
 //! Before a job starts, each waiting job that [`precedes`] it gets a hold: the nodes on which it can start soonest by the time limits of
 //! what runs, and its part of the queue's and its user's limits. The job may use these only if its own time limit ends before then.
 //!
+//! Except against a higher priority, [predictions](crate::backfill::predicted) may stand in for time limits. Then only the first of the
+//! overdue jobs that want the same nodes has a hold, as in EASY backfill: many uncertain holds would keep most nodes idle.
+//!
 //! A [promise](crate::backfill::promise) is finer, but there is only one for each class of nodes, and only if the policy wants it.
 
 mod owed;
@@ -11,9 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_state::command::Bundle;
 use berth_state::teams::LaneKey;
-use berth_state::{Job, Turns};
+use berth_state::{BackfillPhase, Job, Turns};
 use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
 
+use crate::backfill::predicted::{Gap, trust_in};
 use crate::backfill::release::{self, Trust};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
@@ -34,10 +38,21 @@ struct Hold<'a> {
     /// Where the job would sit on them.
     hosts: Vec<TaskPlacement>,
     milligpu: u64,
-    /// When the job can start, if time limits tell.
+    /// When the job can start, if that is known.
     start_ms: Option<u64>,
-    /// If it holds against other teams, instead of the job's own lane.
-    deficit: Option<Box<owed::Deficit<'a>>>,
+    phase: BackfillPhase,
+    /// If it holds against the teams or users who have had more.
+    deficit: Option<owed::Deficit<'a>>,
+}
+
+impl Hold<'_> {
+    fn gap(&self) -> Gap {
+        Gap {
+            start_ms: self.start_ms,
+            trust: trust_in(self.phase),
+            phase: self.phase,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,6 +77,12 @@ pub(crate) struct Holds<'a> {
     pub(crate) served: Vec<JobId>,
 }
 
+impl Holds<'_> {
+    pub(crate) fn gaps(&self) -> impl Iterator<Item = (JobId, Gap)> {
+        self.all.iter().map(|hold| (hold.job.id, hold.gap()))
+    }
+}
+
 /// The waiting jobs of a queue that were not looked at yet.
 struct Unheld<'a> {
     by_priority: Turns<'a>,
@@ -72,6 +93,9 @@ struct Unheld<'a> {
     closed: BTreeSet<Vec<u32>>,
     /// Shapes and users whose further jobs can only take the place of one that has a hold.
     saturated: BTreeSet<(usize, &'a str)>,
+    /// The priority of the overdue jobs that take turns at a hold, and the classes of nodes that have one.
+    overdue_priority: Option<i32>,
+    overdue_classes: BTreeSet<u32>,
 }
 
 /// A line of [`Unheld`] whose first job was taken.
@@ -152,8 +176,21 @@ impl<'a> Round<'a> {
 
     /// Makes the holds of all jobs that precede this one.
     pub(crate) fn hold_ahead_of(&mut self, job: &Job) {
-        self.hold_for_teams_behind(job);
         let (view, state) = (self.view, &self.view.state);
+        let lane = state.lane_of(&job.spec);
+        if self
+            .holds
+            .queues
+            .get(&lane)
+            .is_some_and(|unheld| unheld.overdue_priority > Some(job.spec.priority))
+        {
+            // Against this job, each of those needs a hold by time limits.
+            let served = std::mem::take(&mut self.holds.served);
+            self.drop_holds();
+            self.holds.served = served;
+        }
+        self.hold_for_teams_behind(job);
+        self.hold_for_users_behind(job);
         let is_outranked = state
             .pending
             .get_min()
@@ -161,7 +198,6 @@ impl<'a> Round<'a> {
         if !state.has_guarantees() || !is_outranked && self.index.overdue(state).next().is_none() {
             return;
         }
-        let lane = state.lane_of(&job.spec);
         let mut unheld = self.holds.queues.remove(&lane).unwrap_or_else(|| Unheld {
             by_priority: Turns::of(self.lines_of(lane, false).into_iter(), None),
             overdue: Turns::of(self.lines_of(lane, true).into_iter(), None),
@@ -169,10 +205,15 @@ impl<'a> Round<'a> {
             searches: 0,
             closed: BTreeSet::new(),
             saturated: BTreeSet::new(),
+            overdue_priority: None,
+            overdue_classes: BTreeSet::new(),
         });
         while let Some((waiting, line)) = unheld.next(view, job) {
             let shape = self.contender(waiting);
-            let hold = shape.and_then(|shape| self.hold_for(waiting, shape, &mut unheld));
+            let hold = shape.and_then(|shape| match waiting.spec.priority > job.spec.priority {
+                true => self.hold_for(waiting, shape, BackfillPhase::Strict, &mut unheld),
+                false => self.hold_for_overdue(waiting, shape, &mut unheld),
+            });
             // Equal jobs behind one that needs no hold of its own need none either.
             let needs_none = match shape {
                 Some(shape) => hold.is_none() && self.speaks_for_line(waiting, shape),
@@ -184,10 +225,37 @@ impl<'a> Round<'a> {
         self.holds.queues.insert(lane, unheld);
     }
 
+    fn hold_for_overdue(
+        &mut self,
+        job: &'a Job,
+        shape: ShapeId,
+        unheld: &mut Unheld<'a>,
+    ) -> Option<Hold<'a>> {
+        let phase = self.backfill_phase(job);
+        if phase == BackfillPhase::Strict || self.queues.at_user_limit(&job.spec).is_some() {
+            return self.hold_for(job, shape, BackfillPhase::Strict, unheld);
+        }
+        unheld.overdue_priority = Some(job.spec.priority);
+        if self
+            .shapes
+            .get(shape)
+            .classes()
+            .all(|class| unheld.overdue_classes.contains(&class))
+        {
+            return None;
+        }
+        let hold = self.hold_for(job, shape, phase, unheld)?;
+        unheld
+            .overdue_classes
+            .extend(self.shapes.get(shape).classes());
+        Some(hold)
+    }
+
     fn hold_for(
         &mut self,
         job: &'a Job,
         shape: ShapeId,
+        phase: BackfillPhase,
         unheld: &mut Unheld<'a>,
     ) -> Option<Hold<'a>> {
         let milligpu = self.shapes.get(shape).least_milligpu();
@@ -204,29 +272,11 @@ impl<'a> Round<'a> {
             hosts: Vec::new(),
             milligpu,
             start_ms: None,
+            phase,
             deficit: None,
         };
         if self.queues.at_user_limit(&job.spec).is_some() {
-            // One is enough: it takes all that the limit leaves.
-            let is_same = |other: &Hold<'_>| {
-                other.scope == Scope::User
-                    && other.job.spec.user == job.spec.user
-                    && other.job.spec.queue == job.spec.queue
-                    && other.job.spec.team() == job.spec.team()
-            };
-            if self.holds.all.iter().any(is_same) {
-                return None;
-            }
-            let relief = self.relief(job, milligpu);
-            hold.start_ms = relief.at_ms;
-            if relief.at_ms.is_some()
-                && !relief.frees_its_place
-                && self.holds.all.len() < MAX_SEARCHES
-            {
-                self.find_nodes(&mut hold);
-            }
-            hold.scope = Scope::User;
-            return Some(hold);
+            return self.hold_at_user_limit(hold);
         }
         unheld.searches += 1;
         if unheld.searches > MAX_SEARCHES {
@@ -249,9 +299,31 @@ impl<'a> Round<'a> {
                 .next()
                 .and_then(|first| first.when.at_ms());
         } else {
-            hold.start_ms = self.relief(job, milligpu).at_ms;
+            hold.start_ms = self.relief(job, milligpu, trust_in(phase)).at_ms;
             self.find_nodes(&mut hold)?;
         }
+        Some(hold)
+    }
+
+    fn hold_at_user_limit(&mut self, mut hold: Hold<'a>) -> Option<Hold<'a>> {
+        let (job, milligpu) = (hold.job, hold.milligpu);
+        // One is enough: it takes all that the limit leaves.
+        let is_same = |other: &Hold<'_>| {
+            other.scope == Scope::User
+                && other.job.spec.user == job.spec.user
+                && other.job.spec.queue == job.spec.queue
+                && other.job.spec.team() == job.spec.team()
+        };
+        if self.holds.all.iter().any(is_same) {
+            return None;
+        }
+        let relief = self.relief(job, milligpu, Trust::Enforced);
+        hold.start_ms = relief.at_ms;
+        if relief.at_ms.is_some() && !relief.frees_its_place && self.holds.all.len() < MAX_SEARCHES
+        {
+            self.find_nodes(&mut hold);
+        }
+        hold.scope = Scope::User;
         Some(hold)
     }
 
@@ -281,7 +353,7 @@ impl<'a> Round<'a> {
 
     /// Beside the nodes of earlier holds, or else on them once those jobs have ended.
     fn find_nodes(&mut self, hold: &mut Hold<'a>) -> Option<()> {
-        let shape = hold.shape;
+        let (shape, trust) = (hold.shape, trust_in(hold.phase));
         let queue = self.queues.lane_of(&hold.job.spec);
         let earlier = self.holds.all.iter().filter(|other| match other.deficit {
             Some(_) => hold.deficit.is_some(),
@@ -289,13 +361,22 @@ impl<'a> Round<'a> {
         });
         let taken = Vec::from_iter(earlier.flat_map(|other| &other.nodes).copied());
         self.checks += taken.len() as u64;
-        self.capacity.set_closed(&taken, true);
-        let beside = self.soonest(hold.job, shape);
-        self.capacity.set_closed(&taken, false);
-        let found = beside.or_else(|| self.soonest(hold.job, shape))?;
+        let promised = self.promises.iter().find(|promise| {
+            promise.told.job == hold.job.id
+                && [promise.trust, trust] == [Trust::Predicted; 2]
+                && taken.is_empty()
+        });
+        let found = promised.map(|promise| promise.told.clone()).or_else(|| {
+            self.capacity.set_closed(&taken, true);
+            let beside = self.soonest(hold.job, shape, trust);
+            self.capacity.set_closed(&taken, false);
+            beside.or_else(|| self.soonest(hold.job, shape, trust))
+        })?;
         let is_kept = self.promises.iter().any(|promise| {
             promise.told == found
-                && (promise.trust == Trust::Enforced || !self.has_estimates_on(&found.nodes))
+                && (promise.trust == trust
+                    || (promise.trust == Trust::Expected || self.runtimes.is_none())
+                        && !self.has_estimates_on(&found.nodes))
         });
         if !is_kept {
             hold.scope = Scope::Nodes;
@@ -318,8 +399,12 @@ impl<'a> Round<'a> {
             .filter_map(|node| state.nodes.get(node))
             .flat_map(|node| node.jobs.keys())
             .filter_map(|id| state.job(*id));
-        let mut unstarted =
-            release::unstarted(state, &self.plan.bundles, self.view.now_ms, Trust::Enforced);
+        let mut unstarted = release::unstarted(
+            state,
+            &self.plan.bundles,
+            self.view.now_ms,
+            (Trust::Enforced, None),
+        );
         running.any(|job| job.spec.expected_ms > 0)
             || unstarted.any(|release| {
                 release.spec.expected_ms > 0
@@ -331,8 +416,6 @@ impl<'a> Round<'a> {
 
     /// The holds made so far that are in this job's way, by index.
     pub(crate) fn holds_against(&self, job: &Job) -> Vec<usize> {
-        let ends_ms = release::duration(&job.spec, Trust::Enforced)
-            .map(|ms| ms.saturating_add(self.view.now_ms));
         let binds = |hold: &Hold<'_>| {
             let is_own = || hold.job.spec.user == job.spec.user;
             let is_in_scope = match hold.scope {
@@ -346,11 +429,8 @@ impl<'a> Round<'a> {
                     is_own() || !hold.nodes.is_empty() && hold.job.spec.priority > job.spec.priority
                 }
             };
-            let ends_before = ends_ms
-                .zip(hold.start_ms)
-                .is_some_and(|(ends_ms, start_ms)| ends_ms <= start_ms);
             is_in_scope
-                && !ends_before
+                && !self.fits_gap(job, hold.gap())
                 && !self.holds.served.contains(&hold.job.id)
                 && self.is_behind(job, hold)
         };
@@ -411,13 +491,11 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// True if no job of this one's line has a time limit that is short enough to pass one of these holds.
+    /// True if no job of this one's line is short enough to pass one of these holds.
     pub(crate) fn bind_line(&self, holds: &[usize], job: &Job) -> bool {
-        let latest_ms = holds
+        !holds
             .iter()
-            .filter_map(|at| self.holds.all[*at].start_ms)
-            .max();
-        latest_ms.is_none_or(|start_ms| !self.line_can_end_by(job, Trust::Enforced, start_ms))
+            .any(|at| self.line_fits_gap(job, self.holds.all[*at].gap()))
     }
 
     /// The nodes that these holds close.
@@ -490,7 +568,9 @@ impl<'a> Round<'a> {
             deficit,
             ..
         } = &self.holds.all[*holds.first()?];
-        let why = if deficit.is_some() {
+        let why = if let Some(owed::Deficit::User(_)) = deficit {
+            "whose user has had less than their fair share"
+        } else if deficit.is_some() {
             "whose team has used less of its fair share"
         } else if first.spec.priority > job.spec.priority {
             "which has a higher priority"

@@ -7,14 +7,14 @@ use crate::round::Round;
 
 /// The end of a job's wait for limits.
 pub(super) struct Relief {
-    /// `None` if no time limits tell; 0 if it does not wait for any.
+    /// `None` if no runtimes tell; 0 if it does not wait for any.
     pub(super) at_ms: Option<u64>,
     /// The last job that it waits for asks for the same.
     pub(super) frees_its_place: bool,
 }
 
 impl Round<'_> {
-    pub(super) fn relief(&self, job: &Job, milligpu: u64) -> Relief {
+    pub(super) fn relief(&self, job: &Job, milligpu: u64, trust: Trust) -> Relief {
         let (state, spec) = (&self.view.state, &job.spec);
         // GPUs of the queue, GPUs of the user, and jobs of the user.
         let mut lacks = [
@@ -28,7 +28,7 @@ impl Round<'_> {
                 frees_its_place: false,
             };
         }
-        let releases = self.coming_releases(Trust::Enforced);
+        let releases = self.coming_releases(trust);
         let mut in_queue =
             releases.filter(|release| state.queue_name(release.spec) == state.queue_name(spec));
         let last = in_queue.find(|release| {

@@ -17,7 +17,9 @@ pub(crate) struct Holding {
     pub(crate) held: u64,
     /// Held by attempts that are being stopped, without loans.
     pub(crate) leaving: u64,
-    /// Usage for fair share grows linearly with the time.
+    /// What its present allocation counts for fair share.
+    pub(crate) weight: i128,
+    /// Its past usage grows linearly with the time.
     usage_at_zero: i128,
     usage_per_ms: i128,
 }
@@ -52,7 +54,8 @@ impl Share {
             jobs: 1,
             held: held_milligpu(job),
             leaving: if stops { milligpu } else { 0 },
-            usage_at_zero: at_zero + if counts { weight(milligpu) } else { 0 },
+            usage_at_zero: at_zero,
+            weight: if counts { weight(milligpu) } else { 0 },
             usage_per_ms,
         };
         (Some(Self(Arc::clone(&job.spec), holding)), until_ms)
@@ -72,6 +75,7 @@ impl Store<Share> for Holdings {
             jobs: sum.jobs.saturating_add_signed(sign.into()),
             held: add(sum.held, part.held),
             leaving: add(sum.leaving, part.leaving),
+            weight: sum.weight + i128::from(sign) * part.weight,
             usage_at_zero: sum.usage_at_zero + i128::from(sign) * part.usage_at_zero,
             usage_per_ms: sum.usage_per_ms + i128::from(sign) * part.usage_per_ms,
         };

@@ -27,7 +27,8 @@ impl Length {
 
     fn index(self) -> usize {
         match self {
-            Self::Duration(trust) => trust as usize,
+            Self::Duration(Trust::Expected | Trust::Predicted) => 0,
+            Self::Duration(Trust::Enforced) => 1,
             Self::TimeLimit => 2,
         }
     }

@@ -143,6 +143,18 @@ pub struct Choice {
     pub reason: String,
 }
 
+/// True if a job may leave free GPUs of [some models](crate::Proposal::avoided_models) to others. It keeps its backfill reservation on
+/// the remaining models, so it may do so until its window closes.
+pub fn may_avoid_models(view: &View, job: &Job) -> bool {
+    let (state, now_ms) = (&view.state, view.now_ms);
+    job.is_pending()
+        && job.kind().can_wait_for_better_gpus()
+        && !job.spec.start_now
+        && (state.pending.get_max()).is_none_or(|key| key.priority.0 >= job.spec.priority)
+        && (!state.is_overdue(job, now_ms)
+            || state.backfill_phase(job, now_ms).trusts_predictions())
+}
+
 /// Jobs of a round that fit, and wait for a better placement.
 #[derive(Clone, Debug, Default)]
 pub struct Declined {
@@ -153,14 +165,9 @@ pub struct Declined {
 impl Declined {
     /// See [`Offers::waiting_ahead`]. A job that waits lets others pass, so it must not be overdue or outrank any of them.
     pub fn ahead_of(&self, view: &View, job: &Job) -> Option<u64> {
-        let state = &view.state;
-        let lowest = state.pending.get_max();
         let may_wait = self.jobs.len() < MAX_DECLINED
-            && job.is_pending()
-            && job.kind().can_wait_for_better_gpus()
-            && !job.spec.start_now
-            && !state.is_overdue(job, view.now_ms)
-            && lowest.is_none_or(|key| key.priority.0 >= job.spec.priority);
+            && may_avoid_models(view, job)
+            && !view.state.is_overdue(job, view.now_ms);
         may_wait.then_some(self.milligpu)
     }
 
@@ -188,14 +195,14 @@ pub struct OfferSearch<'s> {
 impl OfferSearch<'_> {
     /// The alternatives to the tightest fit, without the choice to wait.
     pub fn run(mut self, shape: &Shape<'_>, tightest: Placed, suspects: &Suspects) -> Offers {
-        let supply = self.supply(shape);
+        let supply = self.capacity.supply(shape);
         let sizes = tightest.sizes.clone();
         let first = self.offer(tightest);
         let is_mixed = first.models.len() > 1;
         let own_model = first.models.first().copied().filter(|_| !is_mixed);
         let mut placements = vec![first.clone()];
         for model in (0..supply.len()).filter(|model| supply[*model].gpus > 0) {
-            let narrowed = self.narrowed(shape, &|own| own == model);
+            let narrowed = self.capacity.narrowed(shape, &|own| own == model);
             let base = match own_model == Some(model) {
                 true => Some(first.clone()),
                 false => place(self.capacity, &narrowed, &sizes, self.leeway, self.checks)
@@ -208,7 +215,7 @@ impl OfferSearch<'_> {
         if is_mixed {
             // A gang is as slow as its slowest GPU, and only the placer knows which that is.
             for left_out in first.models.iter().filter(|_| supply.len() > 2) {
-                let narrowed = self.narrowed(shape, &|own| own != *left_out);
+                let narrowed = self.capacity.narrowed(shape, &|own| own != *left_out);
                 if let Some(placed) =
                     place(self.capacity, &narrowed, &sizes, self.leeway, self.checks)
                 {
@@ -353,66 +360,6 @@ impl OfferSearch<'_> {
                 .is_none_or(|node| !node.spec.admission.only_pods)
     }
 
-    /// The shape with each group that can use one of these models confined to them.
-    fn narrowed<'a>(&self, shape: &Shape<'a>, is_kept: &dyn Fn(usize) -> bool) -> Shape<'a> {
-        let by_class = &self.capacity.models.by_class;
-        let narrow = |(suits, gpus): (&GpuMatch, &Vec<usize>)| {
-            let marks = gpus
-                .iter()
-                .enumerate()
-                .map(|(gpu, own)| is_kept(*own) && suits.suits(gpu));
-            match marks.clone().filter(|mark| *mark).count() {
-                0 => GpuMatch::No,
-                count if count == gpus.len() => GpuMatch::All,
-                _ => GpuMatch::Some(marks.collect()),
-            }
-        };
-        let matches = shape
-            .groups
-            .iter()
-            .zip(shape.matches.iter())
-            .map(|(group, all)| {
-                let narrowed = Vec::from_iter(all.iter().zip(by_class).map(narrow));
-                match group.resources.milligpu > 0
-                    && narrowed.iter().any(|suits| *suits != GpuMatch::No)
-                {
-                    true => narrowed,
-                    false => all.clone(),
-                }
-            });
-        Shape {
-            matches: Arc::new(matches.collect()),
-            request: None,
-            ..shape.clone()
-        }
-    }
-
-    fn supply(&self, shape: &Shape<'_>) -> Vec<Supply> {
-        let capacity = &*self.capacity;
-        let models = capacity.models.all.iter();
-        let mut supply = Vec::from_iter(models.map(|model| Supply {
-            model: model.clone(),
-            gpus: 0,
-            free: 0,
-        }));
-        for (class, gpus) in capacity.models.by_class.iter().enumerate() {
-            let groups = shape.groups.iter().zip(shape.matches.iter());
-            let with_gpus = groups.filter(|(group, _)| group.resources.milligpu > 0);
-            // A class's free GPUs are not counted by model, so those of a node with several models are shared out evenly.
-            let (free, count) = (capacity.now.whole_in_class[class] as usize, gpus.len());
-            for (gpu, model) in gpus.iter().enumerate() {
-                if with_gpus
-                    .clone()
-                    .any(|(_, matches)| matches[class].suits(gpu))
-                {
-                    supply[*model].gpus += capacity.classes[class].nodes;
-                    supply[*model].free += ((free + gpu) / count) as u32;
-                }
-            }
-        }
-        supply
-    }
-
     fn offer(&self, placed: Placed) -> Offer {
         let capacity = &*self.capacity;
         let seat_of = |node| capacity.seat_of(node).map(|seat| seat as usize);
@@ -455,6 +402,72 @@ impl OfferSearch<'_> {
             models,
             nodes,
         }
+    }
+}
+
+impl Capacity {
+    /// The shape with each group that can use one of these models confined to them.
+    pub(crate) fn narrowed<'a>(
+        &self,
+        shape: &Shape<'a>,
+        is_kept: &dyn Fn(usize) -> bool,
+    ) -> Shape<'a> {
+        let by_class = &self.models.by_class;
+        let narrow = |(suits, gpus): (&GpuMatch, &Vec<usize>)| {
+            let marks = gpus
+                .iter()
+                .enumerate()
+                .map(|(gpu, own)| is_kept(*own) && suits.suits(gpu));
+            match marks.clone().filter(|mark| *mark).count() {
+                0 => GpuMatch::No,
+                count if count == gpus.len() => GpuMatch::All,
+                _ => GpuMatch::Some(marks.collect()),
+            }
+        };
+        let matches = shape
+            .groups
+            .iter()
+            .zip(shape.matches.iter())
+            .map(|(group, all)| {
+                let narrowed = Vec::from_iter(all.iter().zip(by_class).map(narrow));
+                match group.resources.milligpu > 0
+                    && narrowed.iter().any(|suits| *suits != GpuMatch::No)
+                {
+                    true => narrowed,
+                    false => all.clone(),
+                }
+            });
+        Shape {
+            matches: Arc::new(matches.collect()),
+            request: None,
+            ..shape.clone()
+        }
+    }
+
+    /// What there is of each GPU model for a shape.
+    pub fn supply(&self, shape: &Shape<'_>) -> Vec<Supply> {
+        let models = self.models.all.iter();
+        let mut supply = Vec::from_iter(models.map(|model| Supply {
+            model: model.clone(),
+            gpus: 0,
+            free: 0,
+        }));
+        for (class, gpus) in self.models.by_class.iter().enumerate() {
+            let groups = shape.groups.iter().zip(shape.matches.iter());
+            let with_gpus = groups.filter(|(group, _)| group.resources.milligpu > 0);
+            // A class's free GPUs are not counted by model, so those of a node with several models are shared out evenly.
+            let (free, count) = (self.now.whole_in_class[class] as usize, gpus.len());
+            for (gpu, model) in gpus.iter().enumerate() {
+                if with_gpus
+                    .clone()
+                    .any(|(_, matches)| matches[class].suits(gpu))
+                {
+                    supply[*model].gpus += self.classes[class].nodes;
+                    supply[*model].free += ((free + gpu) / count) as u32;
+                }
+            }
+        }
+        supply
     }
 }
 

@@ -1,4 +1,7 @@
 //! The order within one queue and team: priority, then overdue jobs, then the user who has had least, then the policy's order.
+//!
+//! A policy may [expedite](Proposal::expedited) jobs of users who are within their share. That ends as soon as a user has had more than
+//! the average of those who wait, so over time nobody gains GPUs by it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -6,7 +9,7 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use berth_state::{Job, State, Turns};
 use berth_types::{JobId, JobSpec, TeamId};
 
-use super::usage::Usage;
+use super::usage::{Usage, UserUsage, weight};
 use super::{QueueIndex, Queues};
 use crate::policy::{Action, Proposal, ProposedBundle, Rest};
 
@@ -29,8 +32,16 @@ struct Strand<'a> {
     first: JobId,
 }
 
-/// The least goes first: priority, what the user has had, their first job, and the strand's index. Replicas wait for no user.
-type Rank = (Reverse<i32>, Option<i128>, JobId, usize);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Precedence {
+    /// Replicas wait for no user.
+    Exempt,
+    Expedited(usize),
+    Usage(i128),
+}
+
+/// The least goes first: priority, precedence, the user's first job, and the strand's index.
+type Rank = (Reverse<i32>, Precedence, JobId, usize);
 
 /// What a round has yet to look at of one queue and team.
 pub(crate) struct Lane<'a> {
@@ -39,6 +50,9 @@ pub(crate) struct Lane<'a> {
     overdue: Turns<'a>,
     strands: Vec<Strand<'a>>,
     due: BinaryHeap<Reverse<Rank>>,
+    expedited: &'a BTreeMap<JobId, usize>,
+    /// The most that a user within their share has; `None` if nothing is expedited.
+    share: Option<UserUsage>,
 }
 
 impl<'a> Item<'a> {
@@ -129,6 +143,8 @@ impl<'a> Lane<'a> {
             overdue: Turns::of(overdue.into_iter(), None),
             strands: Vec::new(),
             due: BinaryHeap::new(),
+            expedited: &proposal.expedited,
+            share: None,
         };
         let mut lanes: Vec<Self> = Vec::new();
         for ((key, user), (mut bundles, lines)) in parts {
@@ -149,9 +165,45 @@ impl<'a> Lane<'a> {
         }
         lanes.extend(overdue.into_iter().map(|(key, lines)| lane(key, lines)));
         for lane in &mut lanes {
+            lane.share = lane.equal_share(usage);
             (0..lane.strands.len()).for_each(|strand| lane.line_up(strand, usage));
         }
         lanes
+    }
+
+    /// The mean past usage of the users who wait, and an equal part of the cluster's GPUs.
+    fn equal_share(&self, usage: &mut Usage<'a>) -> Option<UserUsage> {
+        if self.expedited.is_empty() || self.strands.len() < 2 {
+            return None;
+        }
+        let waiting = self
+            .strands
+            .iter()
+            .filter(|strand| strand.rest.peek().is_some());
+        let mut specs = waiting
+            .map(|strand| &**strand.rest.asked(0).spec())
+            .peekable();
+        if self.state.has_strict_fair_share(specs.peek()?) {
+            return None;
+        }
+        let (users, past) = specs.fold((0, 0), |(users, past), spec| {
+            (users + 1, past + usage.parts(spec).past)
+        });
+        Some(UserUsage {
+            past: past / users,
+            held: weight(self.state.index.nodes.usable_milligpu) / users,
+        })
+    }
+
+    fn precedence(&self, job: &'a Job, usage: &mut Usage<'a>) -> Precedence {
+        let UserUsage { past, held } = usage.parts(&job.spec);
+        let is_within = self
+            .share
+            .is_some_and(|share| past <= share.past && held < share.held);
+        match self.expedited.get(&job.id).filter(|_| is_within) {
+            Some(position) => Precedence::Expedited(*position),
+            None => Precedence::Usage(past + held),
+        }
     }
 
     /// True if the lane may depart from the policy's order for the sake of fairness.
@@ -164,7 +216,7 @@ impl<'a> Lane<'a> {
         let competing = job.filter(|job| self.strands.len() > 1 && job.replica.is_none());
         Some((
             Reverse(priority(job)),
-            competing.map(|job| usage.of(&job.spec)),
+            competing.map_or(Precedence::Exempt, |job| self.precedence(job, usage)),
             self.strands[strand].first,
             strand,
         ))

@@ -12,10 +12,8 @@ use berth_state::Job;
 use super::lane::{Item, Lane, is_start};
 use super::tournament::{Head, Tournament};
 use crate::MAX_WAITING;
-use crate::backfill::release::Trust;
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
-use crate::index::Length;
 use crate::policy::{Action, Proposal, ProposedBundle, Rest};
 use crate::round::{Round, StartRequest};
 
@@ -214,46 +212,26 @@ impl<'a> Round<'a> {
 
     /// True if no job of this one's line could do with fewer workers, or use more nodes.
     pub(crate) fn speaks_for_line(&self, job: &Job, shape: ShapeId) -> bool {
-        self.shapes.get(shape).size.is_none() && self.is_line_as_barred(job)
+        self.shapes.get(shape).size.is_none()
+            && self.models_avoided_by(job).is_none()
+            && self.is_line_as_barred(job)
     }
 
     /// The promises that any job of this one's line may borrow from.
     fn widest_leeway(&self, job: &Job) -> Leeway {
-        let state = &self.view.state;
-        let mut widest = match job.spec.pods {
-            Some(_) => self.leeway(job),
-            None => Leeway::none_of(self.promises.len()),
+        let is_predicted = self
+            .runtimes
+            .is_some_and(|runtimes| runtimes.waiting.contains_key(&job.id));
+        let mut widest = match job.spec.pods.is_some() || is_predicted {
+            true => self.leeway(job),
+            false => Leeway::none_of(self.promises.len()),
         };
         for (index, promise) in self.promises.iter().enumerate() {
-            let Some(start_ms) = promise.told.start_ms else {
-                continue;
-            };
-            let is_believed = promise.trust == Trust::Expected
-                && (!state.has_guarantees()
-                    || state
-                        .job(promise.told.job)
-                        .is_some_and(|head| head.spec.user == job.spec.user));
-            if self.line_can_end_by(
-                job,
-                if is_believed {
-                    Trust::Expected
-                } else {
-                    Trust::Enforced
-                },
-                start_ms,
-            ) {
+            if self.line_fits_gap(job, self.gap_for(job, promise)) {
                 widest = widest.with(index);
             }
         }
         widest
-    }
-
-    /// True if some job of this one's line would end by then if it started now.
-    pub(crate) fn line_can_end_by(&self, job: &Job, trust: Trust, by_ms: u64) -> bool {
-        let shortest_ms = self
-            .index
-            .shortest_ms(&self.view.state, job, Length::Duration(trust));
-        shortest_ms.is_some_and(|ms| self.view.now_ms.saturating_add(ms) <= by_ms)
     }
 }
 

@@ -11,13 +11,20 @@ use crate::JobIndex;
 /// By user and queue, in the unit of [`Queue::had`](berth_state::Queue::had).
 type Sums<'a> = BTreeMap<(&'a str, &'a str), i128>;
 
+/// The two parts of a user's usage.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct UserUsage {
+    pub(crate) past: i128,
+    pub(crate) held: i128,
+}
+
 /// Counts only once two users are compared.
 #[derive(Debug)]
 pub(crate) struct Usage<'a> {
     state: &'a State,
     pub(crate) index: Cow<'a, JobIndex>,
     /// Of the users who were asked for, with what is planned.
-    totals: Sums<'a>,
+    totals: BTreeMap<(&'a str, &'a str), UserUsage>,
     reserved: Option<Sums<'a>>,
     planned: Sums<'a>,
 }
@@ -32,7 +39,7 @@ impl<'a> Usage<'a> {
         Self {
             state,
             index,
-            totals: Sums::new(),
+            totals: BTreeMap::new(),
             reserved: None,
             planned: Sums::new(),
         }
@@ -40,6 +47,11 @@ impl<'a> Usage<'a> {
 
     /// Of a job's user in its queue.
     pub(crate) fn of(&mut self, spec: &'a JobSpec) -> i128 {
+        let parts = self.parts(spec);
+        parts.past + parts.held
+    }
+
+    pub(crate) fn parts(&mut self, spec: &'a JobSpec) -> UserUsage {
         let (state, now_ms) = (self.state, self.index.now_ms);
         let key @ (user, queue) = key(state, spec);
         *self.totals.entry(key).or_insert_with(|| {
@@ -49,20 +61,23 @@ impl<'a> Usage<'a> {
                 .get(queue)
                 .and_then(|users| users.get(user));
             let reserved = self.reserved.get_or_insert_with(|| reserved(state));
-            i128::from(state.past_usage(queue, user, now_ms))
-                + running.map_or(0, |holding| holding.usage(now_ms))
-                + reserved.get(&key).unwrap_or(&0)
-                + self.planned.get(&key).unwrap_or(&0)
+            UserUsage {
+                past: i128::from(state.past_usage(queue, user, now_ms))
+                    + running.map_or(0, |holding| holding.usage(now_ms)),
+                held: running.map_or(0, |holding| holding.weight)
+                    + reserved.get(&key).unwrap_or(&0)
+                    + self.planned.get(&key).unwrap_or(&0),
+            }
         })
     }
 
     /// A job of this user starts or stops.
     pub(crate) fn add(&mut self, spec: &'a JobSpec, weight: i128) {
         let key = key(self.state, spec);
-        *self
-            .totals
-            .get_mut(&key)
-            .unwrap_or_else(|| self.planned.entry(key).or_default()) += weight;
+        *self.totals.get_mut(&key).map_or_else(
+            || self.planned.entry(key).or_default(),
+            |total| &mut total.held,
+        ) += weight;
     }
 }
 

@@ -230,6 +230,9 @@ impl Lab {
             );
         }
         self.commit(Command::RecordTurns(plan.turns.clone()));
+        self.commit(Command::OpenBackfillWindows(
+            plan.backfill_windows.clone().into_iter().collect(),
+        ));
         let bundles = plan.bundles.clone();
         let result = self.commit(Command::ApplyPlan { plan: 1, bundles });
         let CommandResult::Bundles(results) = result else {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_planner::PlanLimits;
 use berth_planner::policy::Backfill;
-use berth_types::{JobId, JobSpec};
+use berth_types::{JobId, JobSpec, QueueChange};
 use proptest::prelude::*;
 
 use crate::lab::{self, Lab};
@@ -110,16 +110,40 @@ impl Stream<'_> {
     }
 }
 
-/// Time that a gang waits in a stream of small jobs that is always there; `None` if it starves.
-fn wait_of_gang(small: &[Small], workers: u32, gpus: u32, backfill: Backfill) -> Option<u64> {
+fn cluster(is_strict: bool) -> Lab {
     let mut lab = Lab::new();
     lab.limits = PlanLimits {
         patience_ms: PATIENCE_MS,
         ..PlanLimits::default()
     };
+    if is_strict {
+        lab.state.initial_version = 0;
+    } else {
+        // The first window then lasts as long as the patience, plus four predicted waits.
+        let change = QueueChange {
+            max_delay_ms: Some(12 * PATIENCE_MS),
+            ..QueueChange::default()
+        };
+        lab.commit(berth_state::Command::SetQueue {
+            name: "default".into(),
+            change,
+        });
+    }
     for index in 0..NODES {
         lab.add_node(lab::node(&format!("n{index}"), GPUS, "a100"));
     }
+    lab
+}
+
+/// Time that a gang waits in a stream of small jobs that is always there, beyond four predicted waits; `None` if it starves.
+fn wait_of_gang(
+    small: &[Small],
+    workers: u32,
+    gpus: u32,
+    backfill: Backfill,
+    is_strict: bool,
+) -> Option<u64> {
+    let lab = cluster(is_strict);
     let mut stream = Stream {
         lab,
         small,
@@ -135,7 +159,7 @@ fn wait_of_gang(small: &[Small], workers: u32, gpus: u32, backfill: Backfill) ->
         .submit(lab::job(workers, 1_000 * gpus))
         .expect("it fits");
     // Those who came first go first; the wait counts from when the gang is the head.
-    let mut head_since = None;
+    let (mut head_since, mut predicted_ms) = (None, 0);
     for _ in 0..2_000 {
         let is_head = stream
             .lab
@@ -151,8 +175,14 @@ fn wait_of_gang(small: &[Small], workers: u32, gpus: u32, backfill: Backfill) ->
             panic!("it is gone")
         };
         if job.attempt.is_some() {
-            return Some(stream.lab.now_ms - head_since.unwrap_or(stream.lab.now_ms));
+            let waited_ms = stream.lab.now_ms - head_since.unwrap_or(stream.lab.now_ms);
+            return Some(waited_ms.saturating_sub(4 * predicted_ms));
         }
+        predicted_ms = job
+            .delay
+            .window
+            .as_ref()
+            .map_or(0, |window| window.predicted_wait_ms);
         stream.step(backfill);
     }
     None
@@ -166,8 +196,9 @@ proptest! {
         small in prop::collection::vec(small(), 1..20),
         workers in 1u32..=4,
         gpus in 3u32..=4,
+        is_strict: bool,
     ) {
-        let waited = wait_of_gang(&small, workers, gpus, Backfill::BehindReservation);
+        let waited = wait_of_gang(&small, workers, gpus, Backfill::BehindReservation, is_strict);
         let waited = waited.expect("it starved");
         let bound = PATIENCE_MS + LONGEST_MS + (LONGEST_MS + GRACE_MS) + 2 * STEP_MS;
         prop_assert!(waited <= bound, "waited {waited} ms of at most {bound}");
@@ -187,7 +218,7 @@ fn stream_of_unknown_length() -> [Small; 5] {
 fn a_stream_of_unknown_length_does_not_starve_a_gang_of_the_whole_cluster() {
     let small = stream_of_unknown_length();
     let backfill = Backfill::BehindReservation;
-    let waited = wait_of_gang(&small, NODES, u32::from(GPUS), backfill).expect("it starved");
+    let waited = wait_of_gang(&small, NODES, u32::from(GPUS), backfill, false).expect("it starved");
     assert!(waited <= LONGEST_MS + 2 * STEP_MS, "waited {waited} ms");
 }
 
@@ -195,7 +226,7 @@ fn a_stream_of_unknown_length_does_not_starve_a_gang_of_the_whole_cluster() {
 #[test]
 fn without_a_promise_the_same_stream_starves_it() {
     let small = stream_of_unknown_length();
-    let waited = wait_of_gang(&small, NODES, u32::from(GPUS), Backfill::Greedy);
+    let waited = wait_of_gang(&small, NODES, u32::from(GPUS), Backfill::Greedy, true);
     assert_eq!(waited, None);
 }
 

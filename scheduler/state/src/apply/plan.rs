@@ -37,6 +37,13 @@ impl Transition<'_> {
         CommandResult::Done
     }
 
+    pub(super) fn open_backfill_windows(&mut self, jobs: &[(JobId, u64)]) -> CommandResult {
+        for (id, predicted_wait_ms) in jobs {
+            self.state.open_backfill_window(*id, *predicted_wait_ms);
+        }
+        CommandResult::Done
+    }
+
     /// With evictions, the starts become reservations and the planner starts the jobs once their places are vacated.
     fn apply_bundle(&mut self, bundle: &Bundle) -> Result<(), Rejection> {
         self.state.update_charges();

@@ -6,6 +6,7 @@
 //! Invariants are re-derived by [`check`](crate::check). Finished jobs are not here: they leave for the history.
 
 mod asked;
+mod backfill;
 mod batch;
 mod certificates;
 mod copies;
@@ -55,6 +56,7 @@ use crate::health::Records;
 use crate::ledger::{Account, Hours};
 pub use asked::Asked;
 pub use asked::Request;
+pub use backfill::{BackfillPhase, BackfillWindow};
 pub use batch::{BatchProgress, MAX_STEPS, SIGNAL_LASTS_MS};
 pub use certificates::{Certificate, Certificates, Revocation, Revocations, TokenUse};
 pub use copies::Copies;
@@ -291,6 +293,9 @@ pub struct State {
     /// clusters that began with it.
     #[serde(default)]
     pub initial_version: u32,
+    /// For users whose jobs have outlasted their `expected`: the recent mean of runtime over estimate, in percent.
+    #[serde(default, with = "persistent::map")]
+    pub overrun_percent: OrdMap<String, u64>,
 }
 
 /// Index into [`State::finished_by_class`].

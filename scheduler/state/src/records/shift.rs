@@ -101,6 +101,9 @@ fn keep_records(job: &mut Job, shift: Shift) {
         job.uncounted_ms = age_ms(job, shift.now_ms).saturating_sub(counted_ms);
     }
     job.delay.turn_ms.iter_mut().for_each(|ms| shift.apply(ms));
+    if let Some(window) = &mut job.delay.window {
+        shift.apply(&mut window.opened_ms);
+    }
     // `saving.saved_ms` stays: the job may have worked through the gap, so its checkpoint must not look fresh.
     // Before the first attempt, that is the time which its owner has named.
     if job.epoch.0 > 0 {

@@ -105,7 +105,7 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
     numbers.dedup();
     assert_eq!(
         numbers,
-        (0..55).collect::<Vec<u8>>(),
+        (0..56).collect::<Vec<u8>>(),
         "a command without golden bytes"
     );
     if update {
@@ -119,10 +119,10 @@ fn check_golden((layout, file, number_at): (Layout, &str, usize)) {
 fn what_a_newer_binary_wrote_is_named() {
     for (layout, _, number_at) in GOLDEN {
         let mut bytes = encode_entry(&golden_entry(plan()), layout).to_vec();
-        bytes[number_at] = 55;
+        bytes[number_at] = 56;
         assert!(matches!(
             decode_entry(&bytes),
-            Err(CodecError::UnknownCommand(55))
+            Err(CodecError::UnknownCommand(56))
         ));
         bytes[0] = 3;
         assert!(matches!(

@@ -53,6 +53,10 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.push(("RenewWindows", Command::RenewWindows));
     all.extend(maintenance_commands());
     all.extend(crate::operations::commands());
+    all.push((
+        "OpenBackfillWindows",
+        Command::OpenBackfillWindows(vec![(job, 540_000)]),
+    ));
     all
 }
 

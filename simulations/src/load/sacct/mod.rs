@@ -275,11 +275,11 @@ impl<'l> Reader<'l> {
         let Some(end) = end else {
             return Ok(Err("it is not over yet"));
         };
-        let run_s = row.run_s(submit, start, end)?;
+        let run_ms = row.run_s(submit, start, end)? * 1_000;
         let state = row.text(columns.state);
         let end = end_of(state);
         if end == End::Cancelled
-            && run_s == 0
+            && run_ms == 0
             && columns.tres[0].is_some_and(|at| row.text(at).is_empty())
         {
             return Ok(Err("it never started"));
@@ -316,10 +316,7 @@ impl<'l> Reader<'l> {
             virtual_cluster: false,
             family: String::new(),
             times,
-            truth: Rigid {
-                run_ms: run_s * 1_000,
-                end,
-            },
+            truth: Rigid { run_ms, end },
         }))
     }
 

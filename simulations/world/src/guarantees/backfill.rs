@@ -2,15 +2,19 @@
 //!
 //! The first such job must fit no later by the time limits than it did without the start. Each of them must still fit, and keep its part of the
 //! queue's limit, if the start never ends.
+//!
+//! Where predictions count, that holds only for the first overdue job, and not during its window. The window must be in the log.
 
 use berth_planner::{Capacity, Leeway, Plan, View, held, kept_size};
-use berth_state::{Job, Start, milligpu_of};
+use berth_state::{BackfillPhase, Job, Start, milligpu_of};
 use berth_types::{AttemptPhase, TaskPlacement};
 
 use super::{Checked, fits, is_left_waiting, limit, same_lane, starts};
 
 /// Most waiting jobs that are tried for each start.
 const MAX_TRIED: usize = 8;
+/// The longest window, in maximum delays, as `docs/operate/priorities.md` states it.
+const MAX_WINDOW_DELAYS: u64 = 36;
 const NEVER: u64 = u64::MAX;
 
 /// Places that are held, and when they are free at the latest.
@@ -19,7 +23,12 @@ type Held<'a> = (u64, &'a Job, Vec<TaskPlacement>);
 pub(super) fn check(view: &View, plan: &Plan) -> Checked {
     for (job, start) in starts(view, plan) {
         let passed = passed_by(view, job);
+        let first_overdue =
+            passed.partition_point(|waiting| waiting.spec.priority > job.spec.priority);
         for (at, waiting) in passed.into_iter().enumerate().take(MAX_TRIED) {
+            if at >= first_overdue && may_be_delayed(view, plan, waiting, at == first_overdue) {
+                continue;
+            }
             if !is_left_waiting(view, plan, waiting) || kept_size(view, waiting).is_some() {
                 continue;
             }
@@ -48,6 +57,21 @@ pub(super) fn check(view: &View, plan: &Plan) -> Checked {
         }
     }
     Ok(())
+}
+
+fn may_be_delayed(view: &View, plan: &Plan, overdue: &Job, is_first: bool) -> bool {
+    let longest_ms = MAX_WINDOW_DELAYS.saturating_mul(view.state.max_delay_ms(overdue));
+    match view.state.backfill_phase(overdue, view.now_ms) {
+        BackfillPhase::Strict => false,
+        _ if !is_first => true,
+        BackfillPhase::Unopened => plan.backfill_windows.contains_key(&overdue.id),
+        BackfillPhase::Open | BackfillPhase::Late => overdue
+            .delay
+            .window
+            .as_ref()
+            .is_some_and(|window| view.now_ms.saturating_sub(window.opened_ms) < longest_ms),
+        BackfillPhase::Closed => false,
+    }
 }
 
 fn planned(plan: &Plan) -> u64 {

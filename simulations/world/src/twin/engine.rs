@@ -278,7 +278,7 @@ impl<'a> Run<'a> {
             ailing: Ailing::default(),
             wards: Wards::default(),
             stores: stores::Stores::default(),
-            lane: Lane::new(setting.guarantees),
+            lane: Lane::new(setting),
             insights: Insights::new(),
             planner: Planner::new()
                 .audited(setting.checks || setting.guarantees == super::Guarantees::Checked),

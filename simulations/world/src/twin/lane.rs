@@ -11,7 +11,7 @@ use berth_state::command::{
 use berth_types::{JobId, JobSpec, NodeId, NodeSpec, TaskExit, TaskInventory, TaskKey, TaskPhase};
 
 use super::run_digest::RunDigest;
-use super::{Guarantees, TwinError};
+use super::{Guarantees, Setting, TwinError};
 
 /// Ports that a node leases if its description does not say: gangs need one.
 const PORTS: (u16, u16) = (20_000, 40_000);
@@ -28,13 +28,14 @@ pub(super) struct Lane {
 }
 
 impl Lane {
-    pub(super) fn new(guarantees: Guarantees) -> Self {
+    pub(super) fn new(setting: &Setting) -> Self {
         Self {
             state: State {
-                cluster_version: match guarantees {
+                cluster_version: match setting.guarantees {
                     Guarantees::Off => GUARANTEES_SINCE - 1,
                     Guarantees::On | Guarantees::Checked => CLUSTER_VERSION,
                 },
+                initial_version: setting.initial_version,
                 ..State::new()
             },
             ..Self::default()

@@ -30,6 +30,10 @@ impl RunDigest {
             self.settle();
             self.now_ms = now_ms;
         }
+        self.note_command(command);
+    }
+
+    fn note_command(&mut self, command: &Command) {
         match command {
             Command::SubmitJob { spec, .. } => {
                 self.note(&[1, Digest::of_bytes(spec.name.as_bytes())]);
@@ -74,6 +78,7 @@ impl RunDigest {
             | Command::DeleteWindow(_)
             | Command::RecordPods(_)
             | Command::RecordTurns(_)
+            | Command::OpenBackfillWindows(_)
             | Command::MoveJobs(_)
             | Command::OrderNode(..)
             | Command::ResealScript(_)

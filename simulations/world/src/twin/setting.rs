@@ -35,6 +35,8 @@ pub struct Setting {
     pub checks: bool,
     /// Whether the scheduling guarantees hold.
     pub guarantees: Guarantees,
+    /// The cluster version whose defaults apply.
+    pub initial_version: u32,
     /// Keeps who held which GPU when, for a Gantt chart.
     pub timeline: bool,
     /// Ends the run at this virtual time, if it has not ended by itself.
@@ -116,6 +118,7 @@ impl Setting {
             faults: Faults::default(),
             checks: false,
             guarantees: Guarantees::default(),
+            initial_version: berth_state::command::CLUSTER_VERSION,
             timeline: false,
             until_ms: None,
             outset: None,

@@ -46,6 +46,8 @@ pub(super) fn for_replay(site: &SiteConfig, trace: &Trace) -> SiteConfig {
             fair_share: terms.fair_share,
             min_run_ms: terms.min_run_ms,
             max_delay_ms: terms.max_delay_ms,
+            strict_backfill: terms.strict_backfill,
+            strict_fair_share: terms.strict_fair_share,
             limits_qos: terms.limits_qos,
             tier: terms.tier,
             preemptible: terms.preemptible,

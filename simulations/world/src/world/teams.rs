@@ -31,7 +31,13 @@ impl World<'_> {
             return;
         }
         let mut dice = Dice::new(self.options.seed ^ (self.now() << 24), 53);
-        let queues = berth_state::query::config(&self.newest.1).queues;
+        let mut queues = berth_state::query::config(&self.newest.1).queues;
+        if self.newest.1.cluster_version >= berth_state::command::RELEASE_0_5 {
+            for queue in queues.values_mut() {
+                queue.terms.strict_backfill = Some(dice.chance(300));
+                queue.terms.strict_fair_share = Some(dice.chance(300));
+            }
+        }
         let mut config = SiteConfig {
             queues,
             ..SiteConfig::default()

@@ -46,6 +46,8 @@ fn queue(name: &str, [a, b, c]: [u64; 3], job_limit: Amounts) -> QueueConfig {
             tier: b as i32,
             preemptible: Some(flag),
             admins_raise: flag,
+            strict_backfill: Some(flag),
+            strict_fair_share: flag.then_some(false),
         },
     }
 }

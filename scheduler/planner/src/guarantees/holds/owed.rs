@@ -1,13 +1,21 @@
-//! Holds for teams below their fair share.
+//! Holds for teams and users below their fair share.
 //!
 //! The order alone gives a team of large jobs too little, since small jobs take each GPU that becomes free. So before a job passes
 //! another team's, as many of those get a hold as would bring that team level with the job's own. Held nodes stand partly idle, so
-//! this is done only while the team's past usage is lower, too.
+//! this is done only while the team's past usage is lower, too. Between users, it is done only under
+//! [sustained overload](crate::guarantees::overload).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use berth_state::teams::{Allocated, LaneKey};
-use berth_state::{Job, Turns};
+use berth_state::{BackfillPhase, Job, Turns, milligpu_of};
+use berth_types::{JobId, MILLI, TaskPlacement};
 
-use super::{Hold, Scope};
+use super::{Hold, Scope, trust_in};
+use crate::capacity::shape::ShapeId;
+use crate::guarantees::overload::Overload;
+use crate::queues::usage::weight;
 use crate::round::Round;
 use crate::teams::models::UsableModels;
 use crate::teams::shares::Passed;
@@ -15,20 +23,27 @@ use crate::teams::{Teams, branch};
 
 /// Most lanes of a round that can get such holds, and most of their jobs that are looked at.
 const MAX_OWED: usize = 32;
+/// The maximum delays of a job's wait for which predictions count against its hold: for a team, and for a user. Over weeks, their errors
+/// would add up to several percent of a share.
+const PREDICTED_DELAYS: (u64, u64) = (24, 72);
 
 /// How far the holds for the [`Passed`] lanes have got.
 #[derive(Default)]
 pub(super) struct Owed<'a> {
     /// The teams as if the jobs with a hold were running.
     teams: Option<Teams<'a>>,
-    unheld: std::collections::BTreeMap<LaneKey<'a>, Turns<'a>>,
+    unheld: BTreeMap<LaneKey<'a>, Turns<'a>>,
     looks: usize,
+    /// By a user's long-waiting job: their jobs without a hold, and their usage as if the others were running.
+    users: BTreeMap<JobId, (Turns<'a>, i128)>,
+    user_looks: usize,
 }
 
-/// How the teams stood before a job got its hold.
-pub(super) struct Deficit<'a> {
-    teams: Teams<'a>,
-    models: UsableModels<'a>,
+/// Whom a hold binds.
+pub(super) enum Deficit<'a> {
+    /// How the teams stood before the job got it.
+    Team(Box<(Teams<'a>, UsableModels<'a>)>),
+    User(Rc<Overload<'a>>),
 }
 
 impl<'a> Round<'a> {
@@ -69,13 +84,6 @@ impl<'a> Round<'a> {
         else {
             return false;
         };
-        let has_quota = || {
-            state.is_preemptible(&job.spec) != Some(true)
-                && (self.queues.index_of(&job.spec) != self.queues.index_of(&waiting.spec)
-                    && self.queues.is_covered(&job.spec, needs)
-                    || branch(state, own, other)
-                        .any(|team| teams.covers(team, needs, |model| models.all.contains(&model))))
-        };
         if job.attempt.is_some()
             || job.replica.is_some()
             || state.class_of(&job.spec) > state.class_of(&waiting.spec)
@@ -86,12 +94,132 @@ impl<'a> Round<'a> {
             teams.served_beside(own, other, models),
             owed.served_beside(other, own, models),
         );
-        behind.is_behind(ahead) && !has_quota()
+        behind.is_behind(ahead)
+            && !self.has_quota_against(job, waiting, |model| models.all.contains(&model))
+    }
+
+    /// True if a quota covers `job` on a usable GPU model, and `other` is outside that quota's queue or team.
+    pub(crate) fn has_quota_against(
+        &self,
+        job: &Job,
+        other: &Job,
+        is_usable: impl Fn(&str) -> bool,
+    ) -> bool {
+        let (state, queues, needs) = (&self.view.state, &self.queues, job.spec.min_milligpu());
+        let covers = |teams: &Teams<'_>| {
+            branch(state, job.spec.team(), other.spec.team())
+                .any(|team| teams.covers(team, needs, &is_usable))
+        };
+        needs > 0
+            && state.is_preemptible(&job.spec) != Some(true)
+            && (queues.index_of(&job.spec) != queues.index_of(&other.spec)
+                && queues.is_covered(&job.spec, needs)
+                || queues.teams.as_ref().is_some_and(covers))
     }
 
     /// The same for a job with a hold.
     pub(super) fn owes_held(&self, job: &Job, waiting: &Job, deficit: &Deficit<'_>) -> bool {
-        self.owes(job, waiting, &deficit.teams, &deficit.models)
+        let state = &self.view.state;
+        match deficit {
+            Deficit::Team(stood) => self.owes(job, waiting, &stood.0, &stood.1),
+            Deficit::User(overload) => {
+                overload.above.contains(job.spec.user.as_str())
+                    && self.yields_to_users(job)
+                    && job.spec.priority <= waiting.spec.priority
+                    && state.lane_of(&job.spec) == state.lane_of(&waiting.spec)
+            }
+        }
+    }
+
+    /// False if these tasks would leave fewer GPUs free than are held for other users. Small jobs would otherwise refill the fragments of
+    /// nodes without a hold, which then never become whole.
+    pub(crate) fn leaves_owed_gpus(&self, holds: &[usize], tasks: &[TaskPlacement]) -> bool {
+        let owed = holds.iter().map(|at| &self.holds.all[*at]).filter(|hold| {
+            matches!(hold.deficit, Some(Deficit::User(_))) && !hold.hosts.is_empty()
+        });
+        let classes = BTreeSet::from_iter(
+            owed.clone()
+                .flat_map(|hold| self.shapes.get(hold.shape).classes()),
+        );
+        let taken = milligpu_of(tasks.iter().filter(|task| {
+            self.capacity
+                .class_of(task.node)
+                .is_some_and(|class| classes.contains(&class))
+        }));
+        let free: u64 = classes
+            .iter()
+            .map(|class| u64::from(self.capacity.now.whole_in_class[*class as usize] * MILLI))
+            .sum();
+        taken == 0 || free >= taken + owed.map(|hold| hold.milligpu).sum::<u64>()
+    }
+
+    fn yields_to_users(&self, job: &Job) -> bool {
+        job.attempt.is_none()
+            && job.replica.is_none()
+            && job.spec.min_milligpu() > 0
+            && !job
+                .spec
+                .pods
+                .as_ref()
+                .is_some_and(|pods| pods.completes_gang)
+            && !self.view.state.is_overdue(job, self.view.now_ms)
+    }
+
+    /// Makes as many holds for each user who is owed their share as would bring them level with this job's.
+    pub(super) fn hold_for_users_behind(&mut self, job: &Job) {
+        let state = &self.view.state;
+        let Some(job) = state
+            .job(job.id)
+            .filter(|job| state.lines.len() > 1 && self.yields_to_users(job))
+        else {
+            return;
+        };
+        let lane = state.lane_of(&job.spec);
+        let overload = self.overload(lane);
+        // Another team would take the GPUs that this user leaves.
+        let has_rival_team = || {
+            self.index
+                .lines(state)
+                .any(|(asked, _)| asked.spec().team() != lane.1)
+        };
+        if !overload.above.contains(job.spec.user.as_str())
+            || state.teams.is_active() && has_rival_team()
+        {
+            return;
+        }
+        let level = self.preemptions.usage.of(&job.spec) + weight(job.spec.min_milligpu());
+        for first in overload.owed.iter().take(MAX_OWED) {
+            let (mut unheld, mut usage) =
+                self.holds.owed.users.remove(&first.id).unwrap_or_else(|| {
+                    let lines = self
+                        .lines_of(lane, false)
+                        .into_iter()
+                        .filter(|(asked, _)| asked.spec().user == first.spec.user);
+                    (
+                        Turns::of(lines, None),
+                        self.preemptions.usage.of(&first.spec),
+                    )
+                });
+            while usage < level
+                && self.holds.owed.user_looks < MAX_OWED
+                && let Some((key, line)) = unheld.pop()
+            {
+                let waiting = &state.jobs[&key.job];
+                if self.decided.contains(&key.job) {
+                    unheld.move_up(line);
+                } else if let Some(shape) = self.owed_shape(waiting) {
+                    self.holds.owed.user_looks += 1;
+                    if let Some(hold) =
+                        self.owed_hold(waiting, shape, Deficit::User(Rc::clone(&overload)))
+                    {
+                        usage += weight(hold.milligpu);
+                        self.holds.all.push(hold);
+                        unheld.move_up(line);
+                    }
+                }
+            }
+            self.holds.owed.users.insert(first.id, (unheld, usage));
+        }
     }
 
     /// Makes the holds of the teams that are behind this job's.
@@ -149,17 +277,56 @@ impl<'a> Round<'a> {
             unheld.move_up(line);
             return Some(());
         }
-        let milligpu = self.shapes.get(shape).least_milligpu();
-        if milligpu == 0
-            || teams.least_excess(waiting).is_some()
-            || self.queues.at_user_limit(&waiting.spec).is_some()
-            || self.declined.jobs.contains(&waiting.id)
-            || self.is_saturated(waiting, shape, true)
-            || self.contender(waiting).is_none()
-        {
+        if teams.least_excess(waiting).is_some() || self.owed_shape(waiting).is_none() {
             return Some(());
         }
         self.holds.owed.looks += 1;
+        if let Some(hold) = self.owed_hold(
+            waiting,
+            shape,
+            Deficit::Team(Box::new((teams.clone(), models))),
+        ) {
+            teams.take(
+                &waiting.spec,
+                match hold.hosts.is_empty() {
+                    true => self.least_of(waiting, shape),
+                    false => Allocated::placed(state, &waiting.spec, &hold.hosts),
+                },
+            );
+            self.holds.all.push(hold);
+            unheld.move_up(line);
+        }
+        Some(())
+    }
+
+    /// The shape of a job that a hold would help.
+    fn owed_shape(&mut self, waiting: &'a Job) -> Option<ShapeId> {
+        if self.queues.at_user_limit(&waiting.spec).is_some()
+            || self.declined.jobs.contains(&waiting.id)
+        {
+            return None;
+        }
+        self.contender(waiting).filter(|shape| {
+            self.shapes.get(*shape).least_milligpu() > 0
+                && !self.is_saturated(waiting, *shape, true)
+        })
+    }
+
+    fn owed_hold(
+        &mut self,
+        waiting: &'a Job,
+        shape: ShapeId,
+        deficit: Deficit<'a>,
+    ) -> Option<Hold<'a>> {
+        let milligpu = self.shapes.get(shape).least_milligpu();
+        let delays = match deficit {
+            Deficit::Team(_) => PREDICTED_DELAYS.0,
+            Deficit::User(_) => PREDICTED_DELAYS.1,
+        };
+        let phase = match self.has_waited(waiting, delays) {
+            true => BackfillPhase::Strict,
+            false => self.backfill_phase(waiting),
+        };
         let mut hold = Hold {
             job: waiting,
             shape,
@@ -167,11 +334,9 @@ impl<'a> Round<'a> {
             nodes: Vec::new(),
             hosts: Vec::new(),
             milligpu,
-            start_ms: self.relief(waiting, milligpu).at_ms,
-            deficit: Some(Box::new(Deficit {
-                teams: teams.clone(),
-                models,
-            })),
+            start_ms: self.relief(waiting, milligpu, trust_in(phase)).at_ms,
+            phase,
+            deficit: Some(deficit),
         };
         // No nodes stand idle for a job that waits for its queue's limit.
         let is_rival = |other: &&Hold<'_>| {
@@ -184,19 +349,8 @@ impl<'a> Round<'a> {
             .filter(is_rival)
             .map(|other| other.milligpu)
             .sum();
-        if held + milligpu > self.queues.headroom(&waiting.spec)
-            || self.find_nodes(&mut hold).is_some()
-        {
-            teams.take(
-                &waiting.spec,
-                match hold.hosts.is_empty() {
-                    true => self.least_of(waiting, shape),
-                    false => Allocated::placed(state, &waiting.spec, &hold.hosts),
-                },
-            );
-            self.holds.all.push(hold);
-            unheld.move_up(line);
-        }
-        Some(())
+        (held + milligpu > self.queues.headroom(&waiting.spec)
+            || self.find_nodes(&mut hold).is_some())
+        .then_some(hold)
     }
 }

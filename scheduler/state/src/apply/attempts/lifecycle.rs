@@ -31,6 +31,7 @@ impl Transition<'_> {
         job.first_started_ms.get_or_insert(now);
         job.failure = None;
         job.uncounted_ms = 0;
+        job.delay.window = None;
         if let Some(turn_ms) = job.delay.turn_ms.take() {
             job.delay.waited_ms = job
                 .delay

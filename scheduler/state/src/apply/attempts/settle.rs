@@ -130,6 +130,7 @@ fn count_usage(state: &mut State, id: JobId, attempt: &Attempt) {
     }
     let spec = Arc::clone(&job.spec);
     state.charge_user(&spec, gpu_ms);
+    state.record_overrun(&spec, now_ms.saturating_sub(attempt.started_ms));
 }
 
 impl Transition<'_> {

@@ -177,6 +177,11 @@ impl Run<'_> {
         if !plan.turns.is_empty() {
             commands.push(Command::RecordTurns(plan.turns));
         }
+        if !plan.backfill_windows.is_empty() {
+            commands.push(Command::OpenBackfillWindows(
+                plan.backfill_windows.into_iter().collect(),
+            ));
+        }
         if !plan.bundles.is_empty() {
             commands.push(self.lane.apply_plan(plan.bundles.clone()));
         }

@@ -1,0 +1,187 @@
+//! `easy`, `easy++` and `multifactor`: the backfilling schedulers of HPC centres. They are as published under `--no-guarantees`.
+//!
+//! - `easy` goes by arrival, and plans with the times that users state (Lifka, "The ANL/IBM SP scheduling system", 1995).
+//! - `easy++` plans with the mean of the user's last two runtimes, and backfills the shortest job first (Tsafrir, Etsion and Feitelson,
+//!   TPDS 2007).
+//! - `multifactor` is `easy` in an order like that of Slurm's `priority/multifactor`: fair share, age and size, weighted 10 : 1 : 1.
+//!
+//! Deviations: `multifactor` has the classic fair-share formula with equal shares, and reserves for one job where Slurm does for many.
+//! A job that outlasts its estimate and has no time limit is taken to need as long again.
+
+use std::collections::BTreeMap;
+
+use berth_planner::policy::{Policy, Proposal, ProposedBundle, View};
+use berth_planner::{Job, Runtimes};
+use berth_policy::changes::{Change, Changes};
+use berth_policy::duration;
+use berth_types::JobId;
+use rand_chacha::ChaCha8Rng;
+
+/// Slurm's default `PriorityDecayHalfLife` and `PriorityMaxAge`.
+const WEEK_MS: f64 = 7.0 * 86_400_000.0;
+const FAIR_SHARE_WEIGHT: f64 = 10.0;
+
+/// Which of the three.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Variant {
+    /// `easy`.
+    #[default]
+    Plain,
+    /// `easy++`.
+    PlusPlus,
+    /// `multifactor`.
+    Multifactor,
+}
+
+/// EASY backfill.
+#[derive(Clone, Debug, Default)]
+pub struct Easy {
+    variant: Variant,
+    changes: Changes,
+    /// Fixed at each job's submission.
+    estimates_ms: BTreeMap<JobId, Option<u64>>,
+    /// By user.
+    last_runtimes_ms: BTreeMap<String, [Option<u64>; 2]>,
+    /// By user: the decayed GPU time of their finished jobs, as of `decayed_ms`.
+    usage: BTreeMap<String, f64>,
+    decayed_ms: u64,
+}
+
+impl Easy {
+    /// With no history.
+    pub fn new(variant: Variant) -> Self {
+        Self {
+            variant,
+            ..Self::default()
+        }
+    }
+
+    fn observe(&mut self, view: &View) {
+        let since_ms = view
+            .now_ms
+            .saturating_sub(std::mem::replace(&mut self.decayed_ms, view.now_ms));
+        let kept = (-(since_ms as f64) / WEEK_MS).exp2();
+        self.usage.values_mut().for_each(|usage| *usage *= kept);
+        self.changes.observe(view, |change| match change {
+            Change::Is(job) => {
+                let last = self
+                    .last_runtimes_ms
+                    .get(&job.spec.user)
+                    .filter(|_| self.variant == Variant::PlusPlus);
+                let mean_ms = last.and_then(|[one, other]| Some(u64::midpoint((*one)?, (*other)?)));
+                let estimate_ms = mean_ms.into_iter().chain(duration::said_ms(job)).min();
+                self.estimates_ms.entry(job.id).or_insert(estimate_ms);
+            }
+            Change::Ended(job, ran_ms) => {
+                self.estimates_ms.remove(&job.id);
+                if let Some(ran_ms) = ran_ms {
+                    let last = self
+                        .last_runtimes_ms
+                        .entry(job.spec.user.clone())
+                        .or_default();
+                    *last = [Some(ran_ms), last[0]];
+                    *self.usage.entry(job.spec.user.clone()).or_default() += gpu_time(job, ran_ms);
+                }
+            }
+            Change::Reported(_) | Change::Completed(..) => {}
+        });
+    }
+
+    fn estimate_ms(&self, job: &Job) -> Option<u64> {
+        *self.estimates_ms.get(&job.id)?
+    }
+
+    fn end_ms(&self, job: &Job, now_ms: u64) -> Option<u64> {
+        let started_ms = job.attempt.as_ref()?.started_ms;
+        let age_ms = now_ms.saturating_sub(started_ms);
+        let runtimes_ms = [
+            self.estimate_ms(job)?,
+            job.spec.expected_ms,
+            job.spec.time_limit_ms,
+        ];
+        let runtime_ms = runtimes_ms.into_iter().find(|ms| *ms > age_ms);
+        Some(started_ms.saturating_add(runtime_ms.unwrap_or(2 * age_ms)))
+    }
+
+    fn sort_by_factors(&self, view: &View, jobs: &mut [&Job]) {
+        let mut usage = BTreeMap::from_iter(self.usage.iter().map(|(user, usage)| (user, *usage)));
+        for job in view.state.active_jobs() {
+            *usage.entry(&job.spec.user).or_default() +=
+                gpu_time(job, duration::worked_ms(job, view.now_ms));
+        }
+        let share = usage.values().sum::<f64>().max(1.0) / usage.len().max(1) as f64;
+        jobs.sort_by_cached_key(|job| {
+            let fair_share = (-usage.get(&job.spec.user).unwrap_or(&0.0) / share).exp2();
+            let age = (view.now_ms.saturating_sub(job.submitted_ms) as f64 / WEEK_MS).min(1.0);
+            let size = job.spec.min_milligpu() as f64
+                / view.state.index.nodes.usable_milligpu.max(1) as f64;
+            std::cmp::Reverse((
+                job.spec.priority,
+                (1e6 * (FAIR_SHARE_WEIGHT * fair_share + age + size)) as u64,
+            ))
+        });
+    }
+
+    /// Sorts the jobs behind the first one for which too few GPUs are free.
+    fn sort_backfill(&self, view: &View, jobs: &mut [&Job]) {
+        let nodes = &view.state.index.nodes;
+        let mut used_milligpu = nodes.used_milligpu;
+        let blocked = jobs.iter().position(|job| {
+            used_milligpu += job.spec.min_milligpu();
+            used_milligpu > nodes.usable_milligpu
+        });
+        if let Some(blocked) = blocked {
+            jobs[blocked + 1..].sort_by_cached_key(|job| self.estimate_ms(job).unwrap_or(u64::MAX));
+        }
+    }
+}
+
+fn gpu_time(job: &Job, ran_ms: u64) -> f64 {
+    job.spec.min_milligpu() as f64 * ran_ms as f64
+}
+
+impl Policy for Easy {
+    fn name(&self) -> &str {
+        match self.variant {
+            Variant::Plain => "easy",
+            Variant::PlusPlus => "easy++",
+            Variant::Multifactor => "multifactor",
+        }
+    }
+
+    fn propose(&mut self, view: &View, _rng: &mut ChaCha8Rng) -> Proposal {
+        self.observe(view);
+        let state = &view.state;
+        let mut jobs = Vec::from_iter(
+            state
+                .pending
+                .iter()
+                .filter_map(|key| Some(&**state.job(key.job)?)),
+        );
+        match self.variant {
+            Variant::Plain => {}
+            Variant::PlusPlus => self.sort_backfill(view, &mut jobs),
+            Variant::Multifactor => self.sort_by_factors(view, &mut jobs),
+        }
+        let ends = state.active_jobs().map(|job| {
+            (
+                self.end_ms(job, view.now_ms).unwrap_or(Runtimes::UNKNOWN),
+                job.id,
+            )
+        });
+        Proposal {
+            bundles: jobs
+                .iter()
+                .map(|job| ProposedBundle::start(job.id))
+                .collect(),
+            runtimes: Some(Runtimes {
+                ends: ends.collect(),
+                waiting: jobs
+                    .iter()
+                    .filter_map(|job| Some((job.id, self.estimate_ms(job)?)))
+                    .collect(),
+            }),
+            ..Proposal::default()
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The runtimes that the planner backfills by.
+
+use std::collections::BTreeMap;
+
+use berth_planner::{Job, Runtimes};
+use berth_types::{AttemptPhase, JobId};
+use imbl::OrdSet;
+
+use super::backlog::Known;
+use super::durations::Evidence;
+use crate::duration;
+
+/// The share of similar jobs that end within a prediction.
+const QUANTILE: f64 = 0.7;
+/// A job with a time limit may overshoot a gap by this factor, since the limit bounds the harm.
+const OVERSHOOT: f64 = 1.5;
+/// No running job is predicted to end sooner, so that predictions are not renewed in every round.
+const MIN_LEFT_MS: u64 = 1_000;
+
+/// The predicted end of each running job.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ends {
+    by_job: BTreeMap<JobId, u64>,
+    pub(super) by_time: OrdSet<(u64, JobId)>,
+}
+
+impl Ends {
+    pub(super) fn set(&mut self, job: JobId, at_ms: Option<u64>) {
+        if let Some(before) = self.by_job.remove(&job) {
+            self.by_time.remove(&(before, job));
+        }
+        if let Some(at_ms) = at_ms {
+            self.by_job.insert(job, at_ms);
+            self.by_time.insert((at_ms, job));
+        }
+    }
+
+    /// The jobs that have outlasted their prediction.
+    pub(super) fn overrun(&self, now_ms: u64) -> impl Iterator<Item = JobId> {
+        self.by_time
+            .range(..(now_ms, JobId(0)))
+            .map(|(_, job)| *job)
+    }
+}
+
+impl Known<'_> {
+    /// `None` unless finished jobs say something about this one.
+    fn predicted_left_ms(&mut self, job: &Job, now_ms: u64) -> Option<f64> {
+        let worked_ms = duration::worked_ms(job, now_ms);
+        let by_steps = self.families.left_s(job);
+        let left_s = by_steps.or_else(|| {
+            Some(
+                self.evidence(job, worked_ms, Evidence::Comparable)?
+                    .quantile_s(worked_ms, QUANTILE),
+            )
+        })?;
+        job.replica.is_none().then_some(1000.0 * left_s)
+    }
+
+    /// The gap that a waiting job needs to backfill.
+    pub(super) fn backfill_ms(&mut self, job: &Job, now_ms: u64) -> Option<u64> {
+        let left_ms = self.predicted_left_ms(job, now_ms)?;
+        Some(match job.spec.time_limit_ms {
+            0 => left_ms,
+            limit_ms => left_ms.min(limit_ms as f64) / OVERSHOOT,
+        } as u64)
+    }
+
+    /// `None` if the job does not run.
+    pub(super) fn end_ms(&mut self, job: &Job, now_ms: u64) -> Option<u64> {
+        let (spec, attempt) = (&job.spec, job.attempt.as_ref()?);
+        if matches!(attempt.phase, AttemptPhase::Stopping(_)) {
+            return Some(now_ms.saturating_add(spec.grace_ms));
+        }
+        // A job that has outlasted its estimate is taken to need as long again.
+        let worked_ms = duration::worked_ms(job, now_ms);
+        let stated_ms = (spec.expected_ms > 0)
+            .then(|| spec.expected_ms.checked_sub(worked_ms).unwrap_or(worked_ms));
+        let left_ms = self
+            .predicted_left_ms(job, now_ms)
+            .map(|ms| ms as u64)
+            .or(stated_ms);
+        let end_ms = left_ms.map(|ms| now_ms.saturating_add(ms.max(MIN_LEFT_MS)));
+        let latest_ms = job.deadline_ms().map(|ms| ms.saturating_add(spec.grace_ms));
+        Some(
+            end_ms
+                .into_iter()
+                .chain(latest_ms)
+                .min()
+                .unwrap_or(Runtimes::UNKNOWN),
+        )
+    }
+}

@@ -1,0 +1,138 @@
+//! For how long predicted runtimes count against a blocked job, and how far each user's estimates are believed.
+
+use berth_types::{JobId, JobSpec};
+use serde::{Deserialize, Serialize};
+
+use super::{Job, State};
+use crate::command::RELEASE_0_5;
+
+/// A window lasts for the queue's maximum delay plus this multiple of the predicted wait. Once it closes, nodes idle until the job starts,
+/// so that must be rare even with poor predictions.
+const WINDOW_WAITS: u64 = 4;
+/// Before a job is overdue, only this part of the maximum delay is added, so that a gang behind short jobs starts within minutes.
+const FIRST_WINDOW_PART: u64 = 12;
+/// The longest window, in maximum delays. Other users' estimates are part of the predicted wait, and must not decide the bound.
+const MAX_WINDOW_DELAYS: u64 = 36;
+/// About so many of a user's attempts count for their overrun.
+const OVERRUN_MEMORY: u64 = 8;
+const MAX_OVERRUN_PERCENT: u64 = 1_000_000;
+/// Most users whose overrun is kept; the smallest is forgotten.
+const MAX_OVERRUN_USERS: usize = 20_000;
+
+/// Fixed when a job first backfills ahead of a blocked one, and once more after that one has become overdue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackfillWindow {
+    /// When.
+    pub opened_ms: u64,
+    /// How long the blocked job was then predicted to wait.
+    pub predicted_wait_ms: u64,
+}
+
+/// What lets other jobs backfill ahead of a blocked one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackfillPhase {
+    /// Its queue does not backfill by predictions.
+    Strict,
+    /// Predictions. The first job that passes opens its window.
+    Unopened,
+    /// Predictions.
+    Open,
+    /// Predictions with a wide margin, since the job has missed its predicted start.
+    Late,
+    /// Only time limits.
+    Closed,
+}
+
+impl BackfillPhase {
+    /// True if predicted runtimes count.
+    pub fn trusts_predictions(self) -> bool {
+        !matches!(self, Self::Strict | Self::Closed)
+    }
+}
+
+impl State {
+    fn is_strict(&self, setting: Option<bool>) -> bool {
+        self.cluster_version < RELEASE_0_5 || setting.unwrap_or(self.initial_version < RELEASE_0_5)
+    }
+
+    /// True if no policy may depart from the order of usage in this job's queue.
+    pub fn has_strict_fair_share(&self, spec: &JobSpec) -> bool {
+        self.is_strict(
+            self.terms_of(spec)
+                .and_then(|(_, terms)| terms.strict_fair_share),
+        )
+    }
+
+    /// Of a waiting job.
+    pub fn backfill_phase(&self, job: &Job, now_ms: u64) -> BackfillPhase {
+        let setting = self
+            .terms_of(&job.spec)
+            .and_then(|(_, terms)| terms.strict_backfill);
+        let max_delay_ms = self.max_delay_ms(job);
+        if self.is_strict(setting) || max_delay_ms == 0 || job.replica.is_some() {
+            return BackfillPhase::Strict;
+        }
+        let is_current = |window: &&BackfillWindow| {
+            !self.is_overdue(job, now_ms) || self.is_overdue(job, window.opened_ms)
+        };
+        let Some(window) = job.delay.window.as_deref().filter(is_current) else {
+            return BackfillPhase::Unopened;
+        };
+        let part = if self.is_overdue(job, now_ms) {
+            1
+        } else {
+            FIRST_WINDOW_PART
+        };
+        let length_ms = (window.predicted_wait_ms.saturating_mul(WINDOW_WAITS))
+            .saturating_add(max_delay_ms.div_ceil(part))
+            .min(max_delay_ms.saturating_mul(MAX_WINDOW_DELAYS));
+        match now_ms.saturating_sub(window.opened_ms) {
+            age_ms if age_ms >= length_ms => BackfillPhase::Closed,
+            age_ms if age_ms > window.predicted_wait_ms => BackfillPhase::Late,
+            _ => BackfillPhase::Open,
+        }
+    }
+
+    /// Does nothing for a job that has its window, or no longer waits.
+    pub(crate) fn open_backfill_window(&mut self, id: JobId, predicted_wait_ms: u64) {
+        let opened_ms = self.time_ms;
+        let is_due = self.job(id).is_some_and(|job| {
+            job.is_pending() && self.backfill_phase(job, opened_ms) == BackfillPhase::Unopened
+        });
+        if is_due && let Some(job) = self.job_mut(id) {
+            job.delay.window = Some(Box::new(BackfillWindow {
+                opened_ms,
+                predicted_wait_ms,
+            }));
+        }
+    }
+
+    /// A user's runtime estimate, stretched by how far their recent jobs have overrun theirs.
+    pub fn corrected_estimate_ms(&self, user: &str, expected_ms: u64) -> u64 {
+        self.overrun_percent
+            .get(user)
+            .map_or(expected_ms, |percent| {
+                expected_ms.saturating_mul(*percent) / 100
+            })
+    }
+
+    /// An attempt has ended. An early end earns no credit, since many are crashes.
+    pub(crate) fn record_overrun(&mut self, spec: &JobSpec, ran_ms: u64) {
+        if self.cluster_version < RELEASE_0_5 || spec.expected_ms == 0 {
+            return;
+        }
+        let newest =
+            (ran_ms.saturating_mul(100) / spec.expected_ms).clamp(100, MAX_OVERRUN_PERCENT);
+        let users = &mut self.overrun_percent;
+        let before = users.remove(&spec.user).unwrap_or(100);
+        let mean = (before * (OVERRUN_MEMORY - 1) + newest) / OVERRUN_MEMORY;
+        if mean > 100 {
+            users.insert(spec.user.clone(), mean);
+        }
+        if users.len() > MAX_OVERRUN_USERS
+            && let Some((least, _)) = users.iter().min_by_key(|(_, percent)| **percent)
+        {
+            users.remove(&least.clone());
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Clusters with many users: what is loaded and reported, backfill over whole runs, and shares under overload.
+
+use std::collections::BTreeMap;
+
+use berth_scaling::random::Random;
+use serde_json::Value;
+
+use crate::run::{CLUSTER, of, report, run_in, write};
+
+const UNSAVED: &str = "--per-job jobs.out --checkpoint-every never";
+
+fn nodes(count: u32, gpus: u32) -> String {
+    CLUSTER
+        .replace("nodes = 1", &format!("nodes = {count}"))
+        .replace("per_node = 1", &format!("per_node = {gpus}"))
+}
+
+fn run_files(files: &[(&str, &str)], options: &str) -> Value {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    files
+        .iter()
+        .for_each(|(name, text)| write(folder.path(), name, text));
+    run_in(
+        folder.path(),
+        &format!("--trace jobs.csv --cluster c.toml {UNSAVED} {options}"),
+    )
+}
+
+#[test]
+fn time_limits_and_recorded_waits_are_loaded_and_optional_cells_may_be_empty() {
+    let jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s,time_limit_s,wait_s,max_gpus\n\
+        1,0,ann,a,1,1000,completed,,990,0,\n2,10,bo,b,2,100,completed,,,3000,\n3,20,cy,c,1,5,completed,,60,,\n";
+    let run = |options| {
+        run_files(
+            &[("c.toml", &nodes(2, 1)), ("jobs.csv", jobs)],
+            &format!("--policy {options}"),
+        )
+    };
+    for (options, wait_s) in [
+        ("fifo", 0.0),
+        ("easy --no-guarantees", 0.0),
+        ("fifo --time-limits expected", 0.0),
+        ("fifo --time-limits none", 1_080.0),
+    ] {
+        assert_eq!(of(&run(options), 2, "queue_s"), wait_s, "{options}");
+    }
+    let run = run("fifo");
+    assert_eq!(
+        of(&run, 0, "end_s"),
+        1_000.0,
+        "it ran into its grace period"
+    );
+    assert_eq!(run["recorded_waits"]["mean_s"], 1_500.0);
+    assert_eq!(run["waits"]["by_width"]["2"]["mean_s"], 990.0);
+    assert_eq!(run["waits"]["by_user"]["bo"]["bounded_slowdown"], 10.9);
+    assert_eq!(run["waits"]["by_user"]["cy"]["bounded_slowdown"], 1.0);
+}
+
+#[test]
+fn jobs_are_dealt_out_in_bursts() {
+    let jobs = String::from_iter((0..400).map(|id| format!("{id},{id},u,f,1,1,completed,0\n")));
+    let run = report(
+        CLUSTER,
+        &jobs,
+        &format!("--policy fifo --users 5 {UNSAVED}"),
+    );
+    let changes =
+        (1..400).filter(|at| run["per_job"][at]["user"] != run["per_job"][at - 1]["user"]);
+    assert!((25..60).contains(&changes.count()));
+    assert_eq!(run["waits"]["by_user"].as_object().unwrap().len(), 5);
+}
+
+#[test]
+fn easy_plus_plus_backfills_by_the_last_two_runtimes_and_multifactor_prefers_the_light_user() {
+    let jobs = "0,0,cy,c,1,10,completed,9000\n1,0,cy,c,1,10,completed,9000\n2,20,ann,a,1,1000,completed,1000\n\
+        3,30,ann,b,2,100,completed,100\n4,500,cy,c,1,10,completed,9000\n";
+    for (policy, wait_s) in [("easy", 620.0), ("easy++", 0.0), ("multifactor", 0.0)] {
+        let run = report(
+            &nodes(2, 1),
+            jobs,
+            &format!("--policy {policy} --no-guarantees {UNSAVED}"),
+        );
+        assert_eq!(of(&run, 4, "queue_s"), wait_s, "{policy}");
+    }
+}
+
+#[test]
+fn a_gang_does_not_wait_out_its_window_behind_a_sweep() {
+    for limit_s in [0, 3_600] {
+        let sweep = (1..600).map(|id| {
+            format!(
+                "{id},0,ann,sweep,1,{},completed,,{limit_s}\n",
+                500 + id * 37 % 200
+            )
+        });
+        let jobs = "job_id,submit_s,user,family,gpus,run_s,end,expected_s,time_limit_s\n600,5000,bo,gang,16,900,completed,,\n".to_owned() + &String::from_iter(sweep);
+        let run = run_files(
+            &[("c.toml", &nodes(2, 8)), ("jobs.csv", &jobs)],
+            "--policy learned",
+        );
+        assert!(
+            of(&run, 599, "queue_s") < 3.0 * 700.0,
+            "{}",
+            run["per_job"][599]
+        );
+    }
+}
+
+const TWO_MODELS: &str = r#"
+gpu_models = { k80 = { speed = 0.25 }, v100 = {} }
+pools = [{ name = "slow", gpu = "k80", nodes = 1, gpus_per_node = 8 }, { name = "fast", gpu = "v100", nodes = 2, gpus_per_node = 8 }]
+"#;
+
+#[test]
+fn a_long_gang_waits_for_the_fast_model_also_once_it_is_overdue() {
+    let jobs = "0,0,ann,a,8,20000,completed,20000\n1,10,bo,gang,16,80000,completed,80000\n2,20,cy,c,1,60,completed,60\n3,9000,cy,c,1,60,completed,60\n";
+    let run = report(
+        TWO_MODELS,
+        jobs,
+        &format!("--policy learned --check {UNSAVED}"),
+    );
+    assert_eq!(run["per_job"][1]["gpu_models"], "v100");
+    assert_eq!(
+        [1, 2, 3].map(|job| of(&run, job, "start_s")),
+        [20_000.0, 20.0, 9_000.0]
+    );
+}
+
+#[test]
+fn one_short_job_of_a_family_probes_the_slow_model_and_no_long_one_does() {
+    for (run_s, probes) in [(200, 1), (20_000, 0)] {
+        let family =
+            (1..30).map(|id| format!("{id},{},bo,f,1,{run_s},completed,{run_s}\n", 5 * id * run_s));
+        let jobs = "0,0,ann,a,8,4000000,completed,0\n".to_owned() + &String::from_iter(family);
+        let run = report(
+            TWO_MODELS,
+            &jobs,
+            &format!("--policy learned:weights=no {UNSAVED}"),
+        );
+        assert_eq!(
+            (1..30)
+                .filter(|job| run["per_job"][job]["gpu_models"] == "k80")
+                .count(),
+            probes
+        );
+    }
+}
+
+/// Each user's part of the GPU time in a month in which all ask for twice their share, over an equal part.
+fn shares_under_overload(policy: &str) -> BTreeMap<String, f64> {
+    const MONTH_S: f64 = 30.0 * 86_400.0;
+    // GPUs, mean runtime, and the factor by which `expected` is off.
+    let users = [
+        ("brief", 2, 5_000.0, 1.0),
+        ("long", 1, 80_000.0, 1.0),
+        ("wide", 16, 20_000.0, 1.0),
+        ("silent", 4, 20_000.0, 0.0),
+        ("honest", 4, 20_000.0, 1.0),
+        ("understating", 4, 20_000.0, 0.003),
+    ];
+    let (mut random, mut jobs) = (Random::new(1, 0), String::new());
+    for (user, gpus, mean_s, stated) in users {
+        let mut at_s = 0.0;
+        while at_s < MONTH_S {
+            let run_s = mean_s * (0.2 + 1.6 * random.share());
+            jobs += &format!(
+                "{user}{at_s:.0},{at_s:.0},{user},f,{gpus},{run_s:.0},completed,{:.0}\n",
+                run_s * stated
+            );
+            at_s += f64::from(gpus) * run_s / 21.0;
+        }
+    }
+    let run = report(&nodes(8, 8), &jobs, &format!("--policy {policy} {UNSAVED}"));
+    let mut shares = BTreeMap::<String, f64>::new();
+    for (at, job) in run["per_job"].as_array().expect("rows").iter().enumerate() {
+        let held_s = of(&run, at, "end_s").min(MONTH_S) - of(&run, at, "start_s").min(MONTH_S);
+        *shares
+            .entry(job["user"].as_str().expect("a name").to_owned())
+            .or_default() += held_s * of(&run, at, "gpus");
+    }
+    let equal = shares.values().sum::<f64>() / users.len() as f64;
+    shares.values_mut().for_each(|share| *share /= equal);
+    shares
+}
+
+mod long {
+    #[test]
+    fn each_user_gets_their_share_of_an_overloaded_month_whatever_they_state() {
+        for policy in ["learned", "fifo"] {
+            let shares = super::shares_under_overload(policy);
+            println!("{policy}: {shares:.3?}");
+            assert!(shares.values().all(|share| (0.95..1.05).contains(share)));
+            assert!(shares["understating"] < 1.01 * shares["honest"]);
+        }
+    }
+}
