@@ -61,8 +61,9 @@ pub enum Suite {
     Hot,
     /// `learned-packing` against `fgd` on openb's pod lists, with held-out arrival orders. --artifact takes packing weights.
     Packing,
-    /// Fixed-size jobs of Venus and Philly, with and without checkpoints, from the recorded load to overload.
-    Rigid,
+    /// The main benchmark: continuous runs of KTH, Venus, Philly and PAI with many users, against EASY backfill. Alias: rigid.
+    #[value(alias = "rigid")]
+    Shared,
     /// What the scheduling guarantees cost on Venus and Philly.
     Guarantees,
     /// Checks every plan of every policy against the guarantees, on Venus and Philly at twenty loads.
@@ -421,8 +422,8 @@ impl Bench {
 /// If a file is not sound, or a run breaks off.
 pub fn run(options: &EvaluateOptions) -> anyhow::Result<()> {
     let of_whole = match options.suite {
-        Suite::Rigid => Some(
-            suites::rigid::evaluate as fn(&Artifact, usize, &mut dyn Write) -> anyhow::Result<()>,
+        Suite::Shared => Some(
+            suites::shared::evaluate as fn(&Artifact, usize, &mut dyn Write) -> anyhow::Result<()>,
         ),
         Suite::Guarantees => Some(suites::guarantees::cost as _),
         Suite::Violations => Some(suites::guarantees::violations as _),

@@ -61,6 +61,16 @@ pub const PAI: Origin = Origin {
     unseen: 0..49,
 };
 
+/// The KTH SP2 log of the Parallel Workloads Archive, which has real users and time limits.
+pub const KTH: Origin = Origin {
+    name: "KTH",
+    cluster: "kth",
+    file: "kth-1996/jobs.swf.gz",
+    format: Format::Swf,
+    trained: 0..0,
+    unseen: 0..365,
+};
+
 /// A trace that was read, with its cluster.
 #[derive(Clone, Debug)]
 pub struct Recorded {

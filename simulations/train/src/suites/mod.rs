@@ -4,7 +4,7 @@ pub mod guarantees;
 pub mod layers;
 pub mod mix;
 pub mod placement;
-pub mod rigid;
+pub mod shared;
 pub mod sharing;
 pub mod sites;
 pub mod starts;

@@ -1,7 +1,9 @@
 //! Recorded weeks on clusters of fifteen nodes, which placement is measured on.
 
+use std::sync::Arc;
+
 use berth_sim::load::speeds::SpeedTable;
-use berth_world::twin::Setting;
+use berth_world::twin::{Setting, family};
 
 use crate::mixed;
 use crate::recorded::{PHILLY, VENUS};
@@ -10,7 +12,7 @@ use crate::workloads::traces;
 /// Weeks of each trace: one for each order in which three models can register.
 pub(super) const WEEKS: u64 = 6;
 /// Jobs drawn from a week.
-const JOBS: usize = 2_500;
+pub(super) const JOBS: usize = 2_500;
 
 /// Each with its time, GPUs and runtime.
 pub(super) type Arrivals = Vec<(u64, u32, u64)>;
@@ -50,6 +52,32 @@ impl Hardware {
             models,
             speeds,
         })
+    }
+
+    /// Gives each third of a cluster's nodes one of the models. Time limits grow so that they hold on the slowest.
+    pub(super) fn install(&self, setting: &mut Setting) -> anyhow::Result<()> {
+        let Some(speeds) = &self.speeds else {
+            return Ok(());
+        };
+        let nodes = &mut Arc::make_mut(&mut setting.cluster).nodes;
+        let count = nodes.len();
+        for (number, node) in nodes.iter_mut().enumerate() {
+            let model = self.models[2 - 3 * number / count];
+            node.gpus
+                .iter_mut()
+                .for_each(|gpu| model.clone_into(&mut gpu.model));
+        }
+        speeds.apply(setting)?;
+        for job in &mut Arc::make_mut(&mut setting.trace).jobs {
+            let slowest = setting.speeds.by_family[family(&job.spec)]
+                .values()
+                .copied()
+                .fold(1.0, f64::min);
+            let stretch = (5.0 * setting.speeds.job_sd).exp() / slowest;
+            Arc::make_mut(&mut job.spec).time_limit_ms =
+                (job.spec.time_limit_ms as f64 * stretch) as u64;
+        }
+        Ok(())
     }
 
     /// Each week in another order of registration.
