@@ -38,6 +38,7 @@ mod reboots;
 mod replay;
 mod restored_elsewhere;
 mod service;
+mod shared_day;
 mod sharing;
 mod slow_cured;
 mod slow_rank;
@@ -241,6 +242,8 @@ scenarios! {
         "a GPU throttles under a job: the next job avoids it, also after the leader's death";
     "replay": replay,
         "jobs run under user limits and fair share: the replay of a backup is within 10 % of their completion times";
+    "shared-day": shared_day,
+        "a compressed day of five users with gangs: the replay of a backup is within 10 % of their completion times";
     "sharing": sharing,
         "use is recorded; jobs that leave a GPU mostly idle share it; one that leaves it wholly idle is warned, then evicted";
     "service": service,

@@ -33,7 +33,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
 }
 
 async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
-    let (mut measured, client) = (Measured::default(), cluster.client()?);
+    let client = cluster.client()?;
     cluster
         .berth(&["queue", "set", "default", "--user-limit", "2"])
         .await?
@@ -48,9 +48,21 @@ async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
             jobs.push(client.submit(&spec).await?);
         }
     }
+    compare(cluster, ground, &jobs).await
+}
+
+/// Waits for all jobs of the cluster, and compares their mean completion time with that in a replay of its backup.
+pub(super) async fn compare(
+    cluster: &Cluster,
+    ground: &Ground,
+    jobs: &[u64],
+) -> anyhow::Result<Measured> {
+    let (mut measured, client) = (Measured::default(), cluster.client()?);
     let mut recorded_s = 0.0;
-    for job in &jobs {
-        let (view, _) = client.wait_state(*job, JobState::Completed, SOON).await?;
+    for job in jobs {
+        let (view, _) = client
+            .wait_state(*job, JobState::Completed, 3 * SOON)
+            .await?;
         let ended_ms = view.past.last().map_or(0, |attempt| attempt.ended_ms);
         recorded_s +=
             ended_ms.saturating_sub(view.submitted_ms) as f64 / 1000.0 / jobs.len() as f64;
@@ -70,7 +82,10 @@ async fn play(cluster: &Cluster, ground: &Ground) -> anyhow::Result<Measured> {
         .as_f64()
         .unwrap_or(0.0);
     let error = simulated_s / recorded_s - 1.0;
-    measured.say("error of the replay", format!("{:+.1} %", 100.0 * error));
+    measured.say(
+        "error of the replay",
+        format!("{:+.1} % of {recorded_s:.1} s", 100.0 * error),
+    );
     // A busy machine starts jobs late.
     let most = if ground.timed {
         MAX_ERROR

@@ -77,6 +77,7 @@ mod long {
     scenarios! {
         slow_ranks_are_cured: "slow-rank-cured",
         outage_of_the_masters: "long-outage",
+        a_shared_day_is_replayed: "shared-day",
     }
 
     pub(super) mod cpu_quotas {
