@@ -54,10 +54,14 @@ pub struct TaskMemo {
     /// What the prolog and the epilog are told of its job; empty on a node without them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hook_variables: Vec<(String, String)>,
+    /// The ports that it leases on this node.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<u16>,
 }
 
 impl TaskMemo {
     pub(crate) fn of(launch: &LaunchTask, checkpoint_dir: String) -> Self {
+let rendezvous = Some(launch.master_port).filter(|port| *port != 0 && launch.key.rank.0 == 0);
         Self {
             grace_ms: launch.grace_ms,
             fence: launch.lost_node == LostNodeRule::Fence,
@@ -76,7 +80,7 @@ impl TaskMemo {
             mem_bytes: launch.mem_bytes,
             independent: launch.group.independent,
             allocation: launch.rules.allocation,
-            hook_variables: Vec::new(),
+            hook_variables: Vec::new(), ports: launch.ports.iter().copied().chain(rendezvous).collect(),
         }
     }
 }
@@ -219,7 +223,7 @@ impl Task {
                 TaskInventory::Preparing | TaskInventory::Ended(_) => 0,
             },
             independent: memo.independent,
-            allocation: memo.allocation,
+            allocation: memo.allocation, ports: memo.ports.clone(),
         }
     }
 

@@ -25,6 +25,9 @@ pub struct TaskDescription {
     pub independent: bool,
     /// The end of rank 0 stops the other tasks.
     pub allocation: bool,
+    /// The ports that it leases on its node. From cluster version 18 on.
+    #[serde(default)]
+    pub ports: Vec<u16>,
 }
 
 impl crate::JobSpec {

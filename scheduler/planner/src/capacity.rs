@@ -447,7 +447,7 @@ impl Capacity {
         let port = (0..u64::from(range.count))
             .map(|step| range.port(from.wrapping_add(step)))
             .find(|port| {
-                !seat.node.ports.contains_key(port) && !self.leased.contains_key(&(index, *port))
+                !seat.node.is_port_leased(*port) && !self.leased.contains_key(&(index, *port))
             })?;
         self.leased.insert((index, port), job);
         seat.ports_left = seat.ports_left.saturating_sub(1);

@@ -90,7 +90,7 @@ impl PortRange {
     }
 
     pub(crate) fn left(&self, node: &Node) -> u32 {
-        let leased = node.ports.range(self.first..).count();
+        let leased = node.ports.range(self.first..).count() + node.orphan_ports.len();
         self.count
             .saturating_sub(u32::try_from(leased).unwrap_or(u32::MAX))
     }

@@ -102,6 +102,9 @@ pub struct Node {
     /// Live tasks of [orphans](super::Orphan). Derived.
     #[serde(skip)]
     pub orphans: BTreeSet<TaskKey>,
+    /// Their ports, which an attempt in the backup may lease as well. Derived.
+    #[serde(skip)]
+    pub orphan_ports: BTreeSet<(u16, TaskKey)>,
 }
 
 /// Why nothing is known of a node that is not lost.
@@ -167,7 +170,7 @@ impl Node {
             named: false,
             kubelet: None,
             of_agent: None,
-            orphans: BTreeSet::new(),
+            orphans: BTreeSet::new(), orphan_ports: BTreeSet::new(),
         }
     }
 

@@ -20,11 +20,16 @@ pub fn ports_of<'a>(
 }
 
 impl Node {
+    /// True if an attempt or an orphan has this port.
+    pub fn is_port_leased(&self, port: u16) -> bool {
+        self.ports.contains_key(&port) || self.orphan_ports.iter().any(|(leased, _)| *leased == port)
+    }
+
     /// Free ports of this node from a number on, around to the beginning.
     pub(crate) fn free_ports(&self, from: u16) -> impl Iterator<Item = u16> + '_ {
         let (first, count) = (self.spec.port_first, self.spec.port_count);
         let skip = from.saturating_sub(first).min(count);
         let all = (0..count).map(move |at| first + (at + skip) % count);
-        all.filter(|port| !self.ports.contains_key(port))
+        all.filter(|port| !self.is_port_leased(*port))
     }
 }

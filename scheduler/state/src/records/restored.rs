@@ -64,6 +64,9 @@ pub struct OrphanTask {
     pub mem_bytes: u64,
     /// Its failure does not stop the other tasks.
     pub independent: bool,
+    /// The ports that it leases.
+    #[serde(default)]
+    pub ports: Vec<u16>,
 }
 
 impl OrphanTask {
@@ -234,7 +237,7 @@ impl State {
     pub(crate) fn reserve_for_orphan(&mut self, key: TaskKey, task: &OrphanTask) {
         if let Some(node) = self.node_mut(task.node()) {
             node.reserve(task.claim());
-            node.orphans.insert(key);
+            node.orphans.insert(key); node.orphan_ports.extend(task.ports.iter().map(|port| (*port, key)));
         }
     }
 

@@ -151,11 +151,11 @@ impl Transition<'_> {
             },
             millicpu: described.millicpu.min(offer.millicpu),
             mem_bytes: described.mem_bytes.min(offer.mem_bytes),
-            independent: described.independent,
+            independent: described.independent, ports: described.ports.clone(),
         };
         orphan.tasks.insert(key.rank, task.clone());
         self.drop_reservations_on(node);
-        self.stop_starts_on(node, &described.gpus);
+        self.stop_starts_on(node, described);
         self.state.reserve_for_orphan(key, &task);
         self.touched.insert(node);
         let job = self
@@ -168,15 +168,16 @@ impl Transition<'_> {
         Some(())
     }
 
-    /// What the backup was about to start on these GPUs is planned anew.
-    fn stop_starts_on(&mut self, node: NodeId, gpus: &[u16]) {
+    /// What the backup was about to start on an orphan's GPUs or ports is planned anew.
+    fn stop_starts_on(&mut self, node: NodeId, orphan: &TaskDescription) {
+let has_its_port = |job: &Job| self.state.nodes.get(&node).is_some_and(|node| orphan.ports.iter().any(|port| node.ports.get(port) == Some(&job.id)));
         let is_hit = |task: &TaskRecord| {
             task.phase == TaskPhase::Assigned
                 && task
                     .placement
                     .gpus
                     .iter()
-                    .any(|share| gpus.contains(&share.gpu))
+                    .any(|share| orphan.gpus.contains(&share.gpu))
         };
         let ids = self
             .state
@@ -187,10 +188,10 @@ impl Transition<'_> {
         let jobs = ids.filter_map(|id| self.state.job(*id));
         let hit = jobs.filter(|job| {
             job.state() == berth_types::JobState::Starting
-                && self.state.tasks_on(job, node).any(is_hit)
+                && (has_its_port(job) || self.state.tasks_on(job, node).any(is_hit))
         });
         for id in Vec::from_iter(hit.map(|job| job.id)) {
-            let reason = "a task from after the backup has its GPUs".to_owned();
+            let reason = "a task from after the backup has its GPUs or ports".to_owned();
             self.stop(id, AttemptEnd::NotStarted { reason });
             self.review(id);
         }
@@ -244,7 +245,7 @@ impl Transition<'_> {
             .or(orphan.stops.then_some(AttemptEnd::Completed));
         let node = self.state.node_mut(task.node())?;
         node.unreserve(task.claim());
-        node.orphans.remove(&key);
+        node.orphans.remove(&key); node.orphan_ports.retain(|(_, holder)| *holder != key);
         self.touched.insert(task.node());
         Some(())
     }

@@ -282,7 +282,7 @@ impl<'a> Room<'a> {
         let node = Arc::clone(self.node(first.node)?);
         let range_start = u32::from(node.spec.port_first);
         let range = range_start..range_start + u32::from(node.spec.port_count);
-        let leased = node.ports.contains_key(&port);
+        let leased = node.is_port_leased(port);
         let changes = self.nodes.entry(node.id).or_default();
         if !range.contains(&u32::from(port)) || leased || !changes.ports.insert(port) {
             let node = node.id;
@@ -330,7 +330,7 @@ impl<'a> Room<'a> {
         for (id, wanted) in wanted {
             let node = self.node(id)?;
             let taken = self.nodes.get(&id).map_or(0, |changes| changes.ports.len());
-            let used = node.ports.len() + taken;
+            let used = node.ports.len() + node.orphan_ports.len() + taken;
             if used + wanted > usize::from(node.spec.port_count) {
                 return Err(PlanFault::PortsShort(id));
             }
