@@ -61,7 +61,8 @@ pub struct TaskMemo {
 
 impl TaskMemo {
     pub(crate) fn of(launch: &LaunchTask, checkpoint_dir: String) -> Self {
-let rendezvous = Some(launch.master_port).filter(|port| *port != 0 && launch.key.rank.0 == 0);
+        let rendezvous =
+            Some(launch.master_port).filter(|port| *port != 0 && launch.key.rank.0 == 0);
         Self {
             grace_ms: launch.grace_ms,
             fence: launch.lost_node == LostNodeRule::Fence,
@@ -80,7 +81,8 @@ let rendezvous = Some(launch.master_port).filter(|port| *port != 0 && launch.key
             mem_bytes: launch.mem_bytes,
             independent: launch.group.independent,
             allocation: launch.rules.allocation,
-            hook_variables: Vec::new(), ports: launch.ports.iter().copied().chain(rendezvous).collect(),
+            hook_variables: Vec::new(),
+            ports: launch.ports.iter().copied().chain(rendezvous).collect(),
         }
     }
 }
@@ -223,7 +225,8 @@ impl Task {
                 TaskInventory::Preparing | TaskInventory::Ended(_) => 0,
             },
             independent: memo.independent,
-            allocation: memo.allocation, ports: memo.ports.clone(),
+            allocation: memo.allocation,
+            ports: memo.ports.clone(),
         }
     }
 

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use berth_planner::policy::{Policy, Proposal, ProposedBundle, View};
-use berth_planner::{Job, Runtimes};
+use berth_planner::{Job, RuntimePredictions};
 use berth_policy::changes::{Change, Changes};
 use berth_policy::duration;
 use berth_types::JobId;
@@ -23,7 +23,7 @@ const FAIR_SHARE_WEIGHT: f64 = 10.0;
 
 /// Which of the three.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Variant {
+pub enum EasyVariant {
     /// `easy`.
     #[default]
     Plain,
@@ -36,7 +36,7 @@ pub enum Variant {
 /// EASY backfill.
 #[derive(Clone, Debug, Default)]
 pub struct Easy {
-    variant: Variant,
+    variant: EasyVariant,
     changes: Changes,
     /// Fixed at each job's submission.
     estimates_ms: BTreeMap<JobId, Option<u64>>,
@@ -49,7 +49,7 @@ pub struct Easy {
 
 impl Easy {
     /// With no history.
-    pub fn new(variant: Variant) -> Self {
+    pub fn new(variant: EasyVariant) -> Self {
         Self {
             variant,
             ..Self::default()
@@ -67,7 +67,7 @@ impl Easy {
                 let last = self
                     .last_runtimes_ms
                     .get(&job.spec.user)
-                    .filter(|_| self.variant == Variant::PlusPlus);
+                    .filter(|_| self.variant == EasyVariant::PlusPlus);
                 let mean_ms = last.and_then(|[one, other]| Some(u64::midpoint((*one)?, (*other)?)));
                 let estimate_ms = mean_ms.into_iter().chain(duration::said_ms(job)).min();
                 self.estimates_ms.entry(job.id).or_insert(estimate_ms);
@@ -143,9 +143,9 @@ fn gpu_time(job: &Job, ran_ms: u64) -> f64 {
 impl Policy for Easy {
     fn name(&self) -> &str {
         match self.variant {
-            Variant::Plain => "easy",
-            Variant::PlusPlus => "easy++",
-            Variant::Multifactor => "multifactor",
+            EasyVariant::Plain => "easy",
+            EasyVariant::PlusPlus => "easy++",
+            EasyVariant::Multifactor => "multifactor",
         }
     }
 
@@ -159,13 +159,14 @@ impl Policy for Easy {
                 .filter_map(|key| Some(&**state.job(key.job)?)),
         );
         match self.variant {
-            Variant::Plain => {}
-            Variant::PlusPlus => self.sort_backfill(view, &mut jobs),
-            Variant::Multifactor => self.sort_by_factors(view, &mut jobs),
+            EasyVariant::Plain => {}
+            EasyVariant::PlusPlus => self.sort_backfill(view, &mut jobs),
+            EasyVariant::Multifactor => self.sort_by_factors(view, &mut jobs),
         }
         let ends = state.active_jobs().map(|job| {
             (
-                self.end_ms(job, view.now_ms).unwrap_or(Runtimes::UNKNOWN),
+                self.end_ms(job, view.now_ms)
+                    .unwrap_or(RuntimePredictions::UNKNOWN),
                 job.id,
             )
         });
@@ -174,7 +175,7 @@ impl Policy for Easy {
                 .iter()
                 .map(|job| ProposedBundle::start(job.id))
                 .collect(),
-            runtimes: Some(Runtimes {
+            runtimes: Some(RuntimePredictions {
                 ends: ends.collect(),
                 waiting: jobs
                     .iter()

@@ -8,7 +8,7 @@ use berth_policy::packing::{LearnedPacking, Packer, Typical, Workload};
 use berth_policy::{Autoscale, Fifo, Flow, Learned};
 use rand_chacha::ChaCha8Rng;
 
-use crate::easy::{Easy, Variant};
+use crate::easy::{Easy, EasyVariant};
 use crate::{
     BestFit, BestFitDecreasing, DotProduct, Fgd, Gavel, GpuClustering, GpuPacking, Las, Pollux,
     Qssf, Random, Sia, Sjf, Soft, Srtf,
@@ -35,10 +35,10 @@ const POLICIES: [(&str, Make); 21] = [
     ("learned-packing", |options| {
         Ok(Box::new(Packer::new(LearnedPacking::with(options)?)))
     }),
-    ("easy", |_| Ok(Box::new(Easy::new(Variant::Plain)))),
-    ("easy++", |_| Ok(Box::new(Easy::new(Variant::PlusPlus)))),
+    ("easy", |_| Ok(Box::new(Easy::new(EasyVariant::Plain)))),
+    ("easy++", |_| Ok(Box::new(Easy::new(EasyVariant::PlusPlus)))),
     ("multifactor", |_| {
-        Ok(Box::new(Easy::new(Variant::Multifactor)))
+        Ok(Box::new(Easy::new(EasyVariant::Multifactor)))
     }),
     ("sjf", |options| Ok(Box::new(Sjf::with(options)?))),
     ("las", |options| Ok(Box::new(Las::with(options)?))),

@@ -105,12 +105,19 @@ fn compare(what: &str, leaders: &mut [Leader; 2], turns: u32, step: impl Fn(&mut
             times.push(cpu_time() - began);
         }
     }
-    let [without, with] = times.map(|mut times| {
+    let [(without, plain), (with, teams)] = times.map(|mut times| {
         times.sort_unstable();
-        times[times.len() / 2]
+        let [median, tail] = [50, 99].map(|percent| times[times.len() * percent / 100]);
+        let mean = times.iter().sum::<Duration>() / turns;
+        (
+            median,
+            format!("mean {mean:.2?}, 99th percentile {tail:.2?}"),
+        )
     });
     let ratio = with.div_duration_f64(without);
-    println!("{what}: median {without:.2?} without teams, {with:.2?} with them: {ratio:.2}");
+    println!(
+        "{what}: median {without:.2?} without teams ({plain}), {with:.2?} with them ({teams}): {ratio:.2}"
+    );
 }
 
 pub(crate) fn measure(teams: u64) {

@@ -9,11 +9,12 @@ use berth_planner::{Asked, Job};
 use berth_types::{AttemptPhase, JobId, MILLI, Sharing};
 use imbl::ordmap::DiffItem;
 
-use super::durations::{Durations, Evidence, Forecast, Kind, Left, span, start_of};
+use super::durations::{Durations, Forecast, ForecastBasis, Kind, Left, span, start_of};
 use super::families::Families;
 use super::order::MOVES_EVERY_MS;
 use super::placement::Knowledge;
-use super::runtimes::Ends;
+use super::rank_cache::RankCache;
+use super::runtimes::PredictedEnds;
 use super::timers::Timers;
 use super::turn::Turn;
 use super::victims::Victims;
@@ -37,7 +38,13 @@ pub(super) struct Line {
     serves: bool,
 }
 
+pub(super) type Lines = BTreeMap<Arc<Line>, BTreeSet<JobId>>;
+
 impl Line {
+    pub(super) fn queue(&self) -> &str {
+        &self.asked.spec().queue
+    }
+
     fn of_any_kind(&self) -> Self {
         Self {
             kind: Kind::default(),
@@ -70,16 +77,19 @@ pub(super) struct Backlog {
     pub(super) families: Families,
     pub(super) placement: Knowledge,
     entries: BTreeMap<JobId, Entry>,
-    lines: BTreeMap<Arc<Line>, BTreeSet<JobId>>,
+    lines: Lines,
+    rank_cache: RankCache,
     pub(super) duty: Duty,
     pub(super) victims: Victims,
     /// When a round last looked for preemptions that only gain speed.
     pub(super) sped_ms: u64,
+    /// On a large cluster: the GPUs of each model that were then being freed in a second.
+    pub(super) release_rates: Vec<f64>,
     /// When one last looked for jobs to move.
     moved_ms: u64,
     /// When running jobs may reach their next span.
     spans: Timers,
-    ends: Ends,
+    ends: PredictedEnds,
     /// Jobs whose end is to be predicted anew.
     stale_ends: BTreeSet<JobId>,
     /// When pending jobs reach their begin time or the end of their back-off. Until then they are in no line.
@@ -298,9 +308,11 @@ impl Backlog {
         self.waiting_milligpu += job.spec.min_milligpu();
         if self.lines.len() >= MAX_LINES && !self.lines.contains_key(&line) {
             let shared = self.lines.entry(Arc::new(line.of_any_kind()));
+            self.rank_cache.invalidate(shared.key());
             shared.or_default().insert(job.id);
             return line;
         }
+        self.rank_cache.invalidate(&line);
         let entry = self.lines.entry(line);
         let shared = Arc::clone(entry.key());
         entry.or_default().insert(job.id);
@@ -404,6 +416,7 @@ impl Backlog {
         let Some(jobs) = self.lines.get_mut(line) else {
             return false;
         };
+        self.rank_cache.invalidate(line);
         let was_in = jobs.remove(&id);
         if jobs.is_empty() {
             self.lines.remove(line);
@@ -433,8 +446,9 @@ impl Backlog {
 
     /// Whether this round looks for jobs to move, and if it is too early, when to come back. Large clusters leave that to reviews.
     /// Where nodes come and go with the demand, an idle one is meant to go.
-    pub(super) fn look_for_moves(&mut self, view: &View) -> (bool, Option<u64>) {
-        if self.only_starts() || !view.pools.is_empty() || view.state.active.is_empty() {
+    pub(super) fn look_for_moves(&mut self, view: &View, may_move: bool) -> (bool, Option<u64>) {
+        if !may_move || self.only_starts() || !view.pools.is_empty() || view.state.active.is_empty()
+        {
             return (false, None);
         }
         if view.now_ms.abs_diff(self.moved_ms) < MOVES_EVERY_MS {
@@ -449,7 +463,7 @@ impl Backlog {
     }
 
     /// The jobs of each line, and what is known of any job.
-    pub(super) fn lines(&mut self) -> (impl Iterator<Item = &BTreeSet<JobId>>, Known<'_>) {
+    pub(super) fn lines(&mut self) -> (&Lines, Known<'_>, &mut RankCache) {
         let known = Known {
             durations: &mut self.durations,
             turns: &mut self.turns,
@@ -457,7 +471,7 @@ impl Backlog {
             sized: &self.sized,
             families: &self.families,
         };
-        (self.lines.values(), known)
+        (&self.lines, known, &mut self.rank_cache)
     }
 }
 
@@ -509,7 +523,7 @@ impl Known<'_> {
         &mut self,
         job: &Job,
         worked_ms: u64,
-        evidence: Evidence,
+        evidence: ForecastBasis,
     ) -> Option<&Forecast> {
         self.forecast(job)
             .filter(|forecast| forecast.has_evidence(worked_ms, evidence))

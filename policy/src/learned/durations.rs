@@ -71,13 +71,13 @@ pub(super) struct Forecast {
     left: [OnceCell<Left>; SPANS],
     /// The chance that a job ends in each span, once it has reached that.
     hazard: [f32; SPANS],
-    /// By [`Evidence`]: enough jobs have ended in this span or later.
+    /// By [`ForecastBasis`]: enough jobs have ended in this span or later.
     evidence_until: [Option<u8>; 2],
 }
 
 /// Which finished jobs a forecast must rest on.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Evidence {
+pub(super) enum ForecastBasis {
     /// Anybody's with a comparable time limit. That is right on average, and enough for scheduling.
     Comparable,
     /// The same user's with a comparable limit, or without one the same name. People plan by what rests on these.
@@ -354,7 +354,7 @@ impl Table {
 
 impl Forecast {
     /// True if enough comparable jobs have finished after running at least this long. Otherwise this is only the built-in prior.
-    pub(super) fn has_evidence(&self, worked_ms: u64, evidence: Evidence) -> bool {
+    pub(super) fn has_evidence(&self, worked_ms: u64, evidence: ForecastBasis) -> bool {
         self.evidence_until[evidence as usize] >= Some(span(worked_ms))
     }
 

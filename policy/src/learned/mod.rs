@@ -21,6 +21,7 @@ pub mod features;
 pub mod network;
 mod order;
 pub mod placement;
+mod rank_cache;
 mod ranking;
 mod runtimes;
 mod starts;

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_planner::policy::{ProposedBundle, View};
 use berth_planner::{
-    CapacityCache, Declined, GpuModel, Job, JobIndex, Preemptions, Runtimes, ShapeId, can_wait,
-    may_preempt, would_lose,
+    CapacityCache, Declined, GpuModel, Job, JobIndex, Preemptions, RuntimePredictions, ShapeId,
+    can_wait, may_preempt, would_lose,
 };
 use berth_types::{JobId, NodeId, Sharing};
 
@@ -67,7 +67,7 @@ pub struct Order {
     /// Jobs that stop, move or get a neighbour.
     pub(super) touched: BTreeSet<JobId>,
     pub(super) wake_ms: Option<u64>,
-    pub(super) runtimes: Runtimes,
+    pub(super) runtimes: RuntimePredictions,
     pub(super) avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
     /// Brief jobs that start, by their position.
     pub(super) expedited: BTreeMap<JobId, usize>,
@@ -137,10 +137,8 @@ pub(super) fn decide(
     (scales, agent): (Scales, Option<Agent>),
     is_free: &dyn Fn(&Job) -> bool,
 ) -> Order {
-    let (looks_for_moves, wake_ms) = match agent.as_ref().is_some_and(Agent::moves_jobs) {
-        true => backlog.look_for_moves(view),
-        false => (false, None),
-    };
+    let moves_jobs = agent.as_ref().is_some_and(Agent::moves_jobs);
+    let (looks_for_moves, wake_ms) = backlog.look_for_moves(view, moves_jobs);
     let mut order = Order {
         wake_ms,
         ..Order::default()
@@ -160,6 +158,10 @@ pub(super) fn decide(
         backlog.sped_ms = view.now_ms;
     }
     let sharing = Vec::from_iter(backlog.sharing.iter().filter_map(job));
+    let mut running_rates = std::mem::take(&mut backlog.release_rates);
+    if !skips_speed || agent.as_ref().map(Agent::model_count) != Some(running_rates.len()) {
+        running_rates.clear();
+    }
     (order.agent, order.runtimes.ends) = (agent, backlog.predict_ends(view));
     let mut round = Round {
         view,
@@ -179,7 +181,7 @@ pub(super) fn decide(
         preemptions: Preemptions::with(view, index),
         declined: Declined::default(),
         avoiding_gpus: 0.0,
-        running_rates: Vec::new(),
+        running_rates,
         started_rates: Vec::new(),
         order,
     };
@@ -193,10 +195,11 @@ pub(super) fn decide(
         scratch,
         victims,
         order,
+        running_rates,
         ..
     } = { round };
     cache.put_back(scratch.into_capacity());
-    backlog.victims = victims;
+    (backlog.victims, backlog.release_rates) = (victims, running_rates);
     order
 }
 
@@ -247,11 +250,12 @@ impl<'v> Round<'v, '_> {
     fn take_outranking_heads(&mut self) {
         self.rank_victims();
         let (view, victims) = (self.view, &self.victims);
-        self.ranking.retain(|head| {
-            let mut lower = victims.below(view, head.job, (head.job.spec.priority, f64::MIN));
-            head.tier == Tier::Serves
-                || (lower.next()).is_some_and(|(priority, _)| priority < head.job.spec.priority)
-        });
+        self.ranking
+            .retain_above(victims.lowest_priority(), |head| {
+                let mut lower = victims.below(view, head.job, (head.job.spec.priority, f64::MIN));
+                head.tier == Tier::Serves
+                    || (lower.next()).is_some_and(|(priority, _)| priority < head.job.spec.priority)
+            });
         let (mut tries, mut all_tries) = (BTreeMap::new(), 0);
         while all_tries < MAX_OUTRANKING.1
             && self.order.started.len() < MAX_PLACED

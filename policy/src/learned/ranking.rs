@@ -1,14 +1,16 @@
 //! In which order waiting jobs are taken: by priority, then by how long they have been passed over, then by urgency.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeSet, BinaryHeap, btree_set};
+use std::cmp::{Ordering, Reverse};
+use std::collections::{BTreeSet, BinaryHeap, btree_map, btree_set};
+use std::sync::Arc;
 
 use berth_planner::Job;
 use berth_planner::policy::View;
 use berth_types::{JobId, MILLI};
 
-use super::backlog::{Backlog, Known};
+use super::backlog::{Backlog, Known, Line, Lines};
 use super::durations::Left;
+use super::rank_cache::StableRank;
 use super::urgency::{self, Scales, Urgency};
 use crate::duration;
 
@@ -54,6 +56,26 @@ pub(super) struct Head<'v> {
     pub(super) line: usize,
 }
 
+impl Head<'_> {
+    fn stable_rank(&self, now_ms: u64) -> StableRank {
+        let now_s = now_ms as f64 / 1000.0;
+        let value = match self.tier {
+            Tier::Gathers | Tier::Overdue | Tier::First | Tier::Serves => {
+                (self.waited_s - now_s) * 1e3
+            }
+            Tier::Behind | Tier::Usual | Tier::Brief => {
+                (self.urgency.sum() - now_s / urgency::AGING_S) * 1e8
+            }
+        };
+        (
+            self.job.spec.priority,
+            self.tier,
+            value.round() as i64,
+            Reverse(self.job.id),
+        )
+    }
+}
+
 impl Ord for Head<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         (self.job.spec.priority.cmp(&other.job.spec.priority))
@@ -93,9 +115,12 @@ pub(super) struct Ranking<'v, 'r> {
     /// The most that one node has.
     pub(super) node_milligpu: u64,
     /// Queues in which a gang [gathers](Tier::Gathers) nodes.
-    gathering: BTreeSet<&'v str>,
+    gathering: BTreeSet<String>,
     lines: Vec<btree_set::Iter<'r, JobId>>,
     heads: BinaryHeap<Head<'v>>,
+    all_lines: &'r Lines,
+    /// Lines with a cached rank that are not among the heads yet, the best last.
+    unread: btree_map::Iter<'r, StableRank, Arc<Line>>,
 }
 
 impl<'v, 'r> Ranking<'v, 'r> {
@@ -111,7 +136,7 @@ impl<'v, 'r> Ranking<'v, 'r> {
             .keys()
             .map(|shape| shape.gpu_count())
             .max();
-        let (lines, known) = backlog.lines();
+        let (all_lines, known, cache) = backlog.lines();
         let mut ranking = Self {
             view,
             known,
@@ -119,9 +144,24 @@ impl<'v, 'r> Ranking<'v, 'r> {
             is_free,
             node_milligpu: u64::from(node_gpus.unwrap_or(0)) * u64::from(MILLI),
             gathering: BTreeSet::new(),
-            lines: lines.map(BTreeSet::iter).collect(),
+            lines: Vec::new(),
+            all_lines,
+            unread: btree_map::Iter::default(),
             heads: BinaryHeap::new(),
         };
+        let rank = |id| {
+            Some(
+                ranking
+                    .head_of(view.state.job(id)?, 0)
+                    .stable_rank(view.now_ms),
+            )
+        };
+        if cache.refresh(all_lines, view.now_ms, rank) {
+            ranking.gathering.extend(cache.gathering.keys().cloned());
+            ranking.unread = cache.ordered.iter();
+            return ranking;
+        }
+        ranking.lines.extend(all_lines.values().map(BTreeSet::iter));
         let heads = Vec::from_iter((0..ranking.lines.len()).filter_map(|line| ranking.head(line)));
         ranking.heads = heads.into_iter().map(|head| ranking.behind(head)).collect();
         ranking
@@ -129,10 +169,32 @@ impl<'v, 'r> Ranking<'v, 'r> {
 
     /// The others of its line come up only after [`follow`](Self::follow).
     pub(super) fn pop(&mut self) -> Option<Head<'v>> {
+        while self
+            .read_above(|ranking| Some(ranking.heads.peek()?.stable_rank(ranking.view.now_ms)))
+        {
+        }
         self.heads.pop()
     }
 
-    pub(super) fn retain(&mut self, keeps: impl FnMut(&Head<'v>) -> bool) {
+    /// Reads the best unread line, unless its cached rank is below a bound.
+    fn read_above(&mut self, bound: impl FnOnce(&Self) -> Option<StableRank>) -> bool {
+        let next = self.unread.clone().next_back();
+        let Some((_, line)) = next.filter(|(rank, _)| Some(**rank) > bound(self)) else {
+            return false;
+        };
+        self.unread.next_back();
+        self.lines.push(self.all_lines[line].iter());
+        let head = self
+            .head(self.lines.len() - 1)
+            .map(|head| self.behind(head));
+        self.heads.extend(head);
+        true
+    }
+
+    /// Keeps some of the lines that outrank this priority, or are replicas with it.
+    pub(super) fn retain_above(&mut self, priority: i32, keeps: impl FnMut(&Head<'v>) -> bool) {
+        while self.read_above(|_| Some((priority, Tier::Serves, i64::MIN, Reverse(JobId(0))))) {}
+        self.unread = btree_map::Iter::default();
         self.heads.retain(keeps);
     }
 
@@ -148,7 +210,11 @@ impl<'v, 'r> Ranking<'v, 'r> {
     }
 
     /// What the network sees of some of them.
-    pub(super) fn rows(&self, most: usize) -> Vec<f32> {
+    pub(super) fn rows(mut self, most: usize) -> Vec<f32> {
+        let skipped = self.unread.len() / most;
+        while self.read_above(|_| None) {
+            self.unread.by_ref().rev().take(skipped).for_each(drop);
+        }
         let heads = self
             .heads
             .iter()
@@ -168,21 +234,26 @@ impl<'v, 'r> Ranking<'v, 'r> {
 
     /// The next job of a line that could start.
     fn head(&mut self, line: usize) -> Option<Head<'v>> {
-        let (state, now_ms) = (&self.view.state, self.view.now_ms);
+        let state = &self.view.state;
         while let Some(job) = self.lines[line].find_map(|id| state.jobs.get(id)) {
             if (self.is_free)(job) && !state.reservations.contains_key(&job.id) {
-                let (left, waited_s) = self.known.of(job, now_ms);
-                return Some(Head {
-                    job,
-                    tier: self.tier(job, left, waited_s),
-                    urgency: Urgency::of(job, (left, waited_s), &self.scales, now_ms),
-                    left_s: left.mean.exp(),
-                    waited_s,
-                    line,
-                });
+                return Some(self.head_of(job, line));
             }
         }
         None
+    }
+
+    fn head_of(&mut self, job: &'v Job, line: usize) -> Head<'v> {
+        let now_ms = self.view.now_ms;
+        let (left, waited_s) = self.known.of(job, now_ms);
+        Head {
+            job,
+            tier: self.tier(job, left, waited_s),
+            urgency: Urgency::of(job, (left, waited_s), &self.scales, now_ms),
+            left_s: left.mean.exp(),
+            waited_s,
+            line,
+        }
     }
 
     fn tier(&mut self, job: &'v Job, left: Left, waited_s: f64) -> Tier {
@@ -208,7 +279,9 @@ impl<'v, 'r> Ranking<'v, 'r> {
         } else if waited_s > overdue_s {
             Tier::Overdue
         } else if is_new && is_gang && waited_s >= PATIENCE_S {
-            self.gathering.insert(&job.spec.queue);
+            if !self.gathering.contains(&job.spec.queue) {
+                self.gathering.insert(job.spec.queue.clone());
+            }
             Tier::Gathers
         } else {
             Tier::Usual

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::{Job, Runtimes};
+use berth_planner::{Job, RuntimePredictions};
 use berth_types::{AttemptPhase, JobId};
 use imbl::OrdSet;
 
 use super::backlog::Known;
-use super::durations::Evidence;
+use super::durations::ForecastBasis;
 use crate::duration;
 
 /// The share of similar jobs that end within a prediction.
@@ -19,12 +19,12 @@ const MIN_LEFT_MS: u64 = 1_000;
 
 /// The predicted end of each running job.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Ends {
+pub(super) struct PredictedEnds {
     by_job: BTreeMap<JobId, u64>,
     pub(super) by_time: OrdSet<(u64, JobId)>,
 }
 
-impl Ends {
+impl PredictedEnds {
     pub(super) fn set(&mut self, job: JobId, at_ms: Option<u64>) {
         if let Some(before) = self.by_job.remove(&job) {
             self.by_time.remove(&(before, job));
@@ -50,7 +50,7 @@ impl Known<'_> {
         let by_steps = self.families.left_s(job);
         let left_s = by_steps.or_else(|| {
             Some(
-                self.evidence(job, worked_ms, Evidence::Comparable)?
+                self.evidence(job, worked_ms, ForecastBasis::Comparable)?
                     .quantile_s(worked_ms, QUANTILE),
             )
         })?;
@@ -87,7 +87,7 @@ impl Known<'_> {
                 .into_iter()
                 .chain(latest_ms)
                 .min()
-                .unwrap_or(Runtimes::UNKNOWN),
+                .unwrap_or(RuntimePredictions::UNKNOWN),
         )
     }
 }

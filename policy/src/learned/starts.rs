@@ -10,7 +10,7 @@ use berth_planner::{Capacity, Job, MAX_WAITING, Notes, Shape, Shapes};
 use berth_types::units::duration as words;
 use berth_types::{ExpectedStart, JobId, NO_LIMIT, Sharing};
 
-use super::durations::Evidence;
+use super::durations::ForecastBasis;
 use super::ranking::{Head, Ranking, Tier};
 use crate::duration;
 use crate::notes::{Memory, hash};
@@ -87,7 +87,9 @@ fn left_s(ranking: &mut Ranking<'_, '_>, job: &Job, now_ms: u64) -> [f64; FUTURE
     }
     let first = (hash(0, &job.id.0.to_le_bytes()) >> 16) as f64 / (1u64 << 48) as f64;
     let worked_ms = duration::worked_ms(job, now_ms);
-    let forecast = ranking.known.evidence(job, worked_ms, Evidence::Similar);
+    let forecast = ranking
+        .known
+        .evidence(job, worked_ms, ForecastBasis::Similar);
     let most_s = job
         .deadline_ms()
         .map_or(f64::MAX, |ms| ms.saturating_sub(now_ms) as f64 / 1000.0);
@@ -371,7 +373,7 @@ impl Starts {
             // The errors of estimates from time limits alone would distort later predictions.
             if ranking
                 .known
-                .evidence(job, 0, Evidence::Comparable)
+                .evidence(job, 0, ForecastBasis::Comparable)
                 .is_some()
             {
                 self.open.entry(job.id).or_insert((view.now_ms, estimate_s));

@@ -15,7 +15,7 @@ const MEAN: f64 = 0.3;
 /// Power to which GPUs count. More than 1, since a large job also leaves GPUs idle while they are gathered.
 const SIZE: f64 = 1.2;
 /// Waiting for so many seconds makes a job e times as urgent. Sooner, and long jobs take turns.
-const AGING_S: f64 = 200_000.0;
+pub(super) const AGING_S: f64 = 200_000.0;
 /// What a job counts for at least: one without GPUs takes CPUs that they would need.
 const LEAST_GPUS: f64 = 0.125;
 

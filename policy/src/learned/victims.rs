@@ -151,6 +151,14 @@ impl Victims {
         }
     }
 
+    pub(super) fn lowest_priority(&self) -> i32 {
+        let lowest = self.ranked.values().filter_map(|ranked| ranked.all.first());
+        lowest
+            .map(|(priority, ..)| *priority)
+            .min()
+            .unwrap_or(i32::MAX)
+    }
+
     /// Those in a job's queue and team that have a lower priority than this, or the same and less urgency. Each with its priority.
     pub(super) fn below(
         &self,

@@ -384,7 +384,7 @@ impl From<&TaskDescription> for v1::TaskDescription {
             since_ms: t.since_ms,
             independent: t.independent,
             allocation: t.allocation,
-ports: t.ports.iter().copied().map(u32::from).collect(),
+            ports: t.ports.iter().copied().map(u32::from).collect(),
         }
     }
 }
@@ -407,7 +407,11 @@ impl TryFrom<v1::TaskDescription> for TaskDescription {
             since_ms: t.since_ms,
             independent: t.independent,
             allocation: t.allocation,
-ports: t.ports.into_iter().map(|port| super::narrow(port, "described.ports")).collect::<Result<_, _>>()?,
+            ports: t
+                .ports
+                .into_iter()
+                .map(|port| super::narrow(port, "described.ports"))
+                .collect::<Result<_, _>>()?,
         })
     }
 }

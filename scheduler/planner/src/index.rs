@@ -4,6 +4,7 @@
 //! an index that has followed many views equals one that is built from the last. None is built before it is first read.
 
 mod holdings;
+pub(crate) mod pending;
 mod shortest;
 
 use std::cell::{OnceCell, RefCell};
@@ -18,6 +19,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::backfill::release::{self, Trust, When};
 use holdings::{Holdings, Share};
+use pending::PendingIndex;
 pub(crate) use shortest::Length;
 use shortest::Shortest;
 
@@ -117,8 +119,12 @@ impl<E: PartialEq, S: Store<E>> Index<E, S> {
 }
 
 impl Step<'_> {
-    fn update<E: PartialEq, S: Store<E>>(&self, index: &mut OnceCell<Index<E, S>>) {
-        let Some(index) = index.get_mut() else { return };
+    /// Returns the jobs whose entries have expired.
+    fn update<E: PartialEq, S: Store<E>>(&self, index: &mut OnceCell<Index<E, S>>) -> Vec<JobId> {
+        let mut expired = Vec::new();
+        let Some(index) = index.get_mut() else {
+            return expired;
+        };
         self.changes
             .iter()
             .for_each(|change| index.change(self, *change));
@@ -130,7 +136,9 @@ impl Step<'_> {
         {
             let job = self.state.job(id).map(AsRef::as_ref);
             index.change(self, (id, job, job));
+            expired.push(id);
         }
+        expired
     }
 }
 
@@ -155,6 +163,7 @@ pub struct JobIndex {
     /// Jobs outside the plain lines whose begin time or back-off is over.
     eligible: OnceCell<Index<(Asked, PendingKey), Lines>>,
     shortest: RefCell<Shortest>,
+    pending: OnceCell<PendingIndex>,
 }
 
 impl JobIndex {
@@ -207,10 +216,57 @@ impl JobIndex {
         step.update(&mut self.preemptible);
         step.update(&mut self.loans);
         step.update(&mut self.short);
-        step.update(&mut self.holdings);
+        let mut expired = step.update(&mut self.holdings);
         step.update(&mut self.overdue);
-        step.update(&mut self.eligible);
+        expired.extend(step.update(&mut self.eligible));
         self.shortest.get_mut().update(&step);
+        self.update_pending(&step, &expired);
+    }
+
+    fn update_pending(&mut self, step: &Step<'_>, expired: &[JobId]) {
+        let Some(mut pending) = self.pending.take() else {
+            return;
+        };
+        let (state, mut lines) = (step.state, BTreeSet::new());
+        pending.follow_shares(state, step.from_ms, step.to_ms);
+        let changed = step
+            .changes
+            .iter()
+            .flat_map(|(_, old, new)| [*old, *new])
+            .flatten();
+        for job in changed.chain(
+            expired
+                .iter()
+                .filter_map(|id| state.job(*id))
+                .map(AsRef::as_ref),
+        ) {
+            if job.is_pending() {
+                lines.insert(line_of(state, job));
+            } else {
+                pending.invalidate_usage(state.queue_name(&job.spec), &job.spec.user);
+            }
+        }
+        // All go first, since the head of one line may now be that of another.
+        lines.iter().for_each(|asked| _ = pending.remove(asked));
+        for asked in &lines {
+            let jobs = match asked.is_plain() {
+                true => state.lines.get(asked),
+                false => self
+                    .eligible(state)
+                    .and_then(|index| index.store.get(asked)),
+            };
+            if let Some(jobs) = jobs {
+                pending.insert((asked, jobs));
+            }
+        }
+        self.pending = pending.into();
+    }
+
+    /// The same jobs as [`lines`](Self::lines), by queue, team and user.
+    pub(crate) fn pending(&self, state: &State) -> &PendingIndex {
+        self.is_used.get_or_init(|| ());
+        self.pending
+            .get_or_init(|| PendingIndex::of(state, self.lines(state)))
     }
 
     fn running<'i, E: PartialEq, S: Store<E>>(

@@ -49,7 +49,7 @@ use berth_state::command::Bundle;
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
-pub use backfill::predicted::Runtimes;
+pub use backfill::predicted::RuntimePredictions;
 pub use capacity::cache::CapacityCache;
 pub use capacity::models::GpuModel;
 pub use capacity::shape::{Shape, ShapeId, Shapes};

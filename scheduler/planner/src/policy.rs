@@ -12,7 +12,7 @@ use berth_types::{ExpectedStart, JobId, NodeId, NodeSpec, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
 use crate::insight::Insights;
-use crate::{GpuModel, Placer, Runtimes};
+use crate::{GpuModel, Placer, RuntimePredictions};
 use berth_state::health::Telemetry;
 use berth_state::{Notes, State};
 
@@ -181,7 +181,7 @@ pub struct Proposal {
     /// GPU models on which a job should neither start nor get a backfill reservation, [if it may wait](crate::may_avoid_models).
     pub avoided_models: BTreeMap<JobId, Vec<GpuModel>>,
     /// Predictions for backfill.
-    pub runtimes: Option<Runtimes>,
+    pub runtimes: Option<RuntimePredictions>,
     /// Jobs that go ahead of other users' while their own user is within their fair share; the lowest number first.
     pub expedited: BTreeMap<JobId, usize>,
 }

@@ -8,6 +8,7 @@
 //! Each team has its own lane in a queue. Without teams, and without rules for any queue, there is one lane for all.
 
 mod choice;
+pub(crate) mod depth;
 pub(crate) mod lane;
 pub(crate) mod order;
 pub(crate) mod tournament;
@@ -107,8 +108,12 @@ impl<'a> Queues<'a> {
 
     /// The queue whose rules hold for a job; `None` if no queue has any.
     pub(crate) fn index_of(&self, spec: &JobSpec) -> Option<QueueIndex> {
+        self.index_by_name(&spec.queue)
+    }
+
+    fn index_by_name(&self, queue: &str) -> Option<QueueIndex> {
         let find = |name: &str| self.all.binary_search_by(|queue| queue.name.cmp(name)).ok();
-        let found = find(&spec.queue).or_else(|| find(DEFAULT_QUEUE));
+        let found = find(queue).or_else(|| find(DEFAULT_QUEUE));
         found.map(QueueIndex)
     }
 

@@ -18,8 +18,8 @@ use crate::{IDLE_PAUSE_MS, Plan, PlanLimits, Planner};
 /// From so many nodes and unfinished jobs together, a master has reviews.
 pub const LARGE_CLUSTER: usize = 2_000;
 
-/// How often the rounds of a large cluster tell why jobs wait.
-const REASONS_EVERY_MS: u64 = 400;
+/// How often a round of a large cluster goes through the whole queue, and tells why jobs wait.
+const FULL_PASS_EVERY_MS: u64 = 400;
 
 /// What the planner leaves out of a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,8 +28,8 @@ pub(crate) struct Omitted {
     pub(crate) review: bool,
     /// New loans, which come with the first round after a review.
     pub(crate) loans: bool,
-    /// Why jobs wait.
-    pub(crate) reasons: bool,
+    /// Why jobs wait, and jobs beyond the [queue depth](crate::queues::depth), until this time.
+    pub(crate) full_pass_until_ms: Option<u64>,
 }
 
 /// What a review has found.
@@ -60,7 +60,7 @@ pub(crate) struct Reviews {
     series: u64,
     approval: Option<Approval>,
     unread: Option<Review>,
-    reasons_ms: u64,
+    full_pass_ms: u64,
 }
 
 impl Reviews {
@@ -83,14 +83,14 @@ impl Reviews {
             return (Duty::All, Omitted::default(), None);
         }
         self.is_on = true;
-        let reasons = view.now_ms.abs_diff(self.reasons_ms) < REASONS_EVERY_MS;
-        if !reasons {
-            self.reasons_ms = view.now_ms;
+        let is_quick = view.now_ms.abs_diff(self.full_pass_ms) < FULL_PASS_EVERY_MS;
+        if !is_quick {
+            self.full_pass_ms = view.now_ms;
         }
         let omitted = Omitted {
             review: true,
             loans: self.unread.is_none(),
-            reasons,
+            full_pass_until_ms: is_quick.then_some(self.full_pass_ms + FULL_PASS_EVERY_MS),
         };
         (Duty::Starts(self.approval), omitted, self.unread.take())
     }

@@ -5,11 +5,10 @@ use std::rc::Rc;
 
 use berth_state::command::{Bundle, Start};
 use berth_state::teams::{Allocated, LaneKey};
-use berth_state::{Asked, Job, PendingKey, milligpu_of};
+use berth_state::{Job, milligpu_of};
 use berth_types::{JobId, JobSpec, TaskPlacement, TeamId};
-use imbl::OrdSet;
 
-use crate::backfill::predicted::Runtimes;
+use crate::backfill::predicted::RuntimePredictions;
 use crate::backfill::promise::Promise;
 use crate::capacity::cache::CapacityCache;
 use crate::capacity::memory::MostMemory;
@@ -18,8 +17,10 @@ use crate::capacity::{Capacity, Leeway};
 use crate::explain::reason::{self, WaitCode, WaitReason};
 use crate::guarantees::holds::Holds;
 use crate::guarantees::overload::Overload;
+use crate::index::pending::{LineRef, PendingLane};
 use crate::place::Placed;
 use crate::policy::{Action, ByPriority, Proposal, ProposedBundle, View};
+use crate::queues::depth::QuickPass;
 use crate::queues::lane::is_start;
 use crate::queues::usage::weight;
 use crate::queues::{QueueIndex, Queues, own_milligpu};
@@ -53,8 +54,6 @@ pub(crate) struct Memo {
     pub(crate) deferred: bool,
 }
 
-type Lines<'a> = Vec<(&'a Asked, &'a OrdSet<PendingKey>)>;
-
 /// A round under way.
 pub(crate) struct Round<'a> {
     pub(crate) view: &'a View,
@@ -68,8 +67,8 @@ pub(crate) struct Round<'a> {
     pub(crate) shapes: Shapes<'a>,
     pub(crate) memos: Vec<Memo>,
     pub(crate) team_memo: TeamMemo<'a>,
-    /// All lines and the overdue ones, by lane; sorted when first needed.
-    lines: [Option<BTreeMap<LaneKey<'a>, Lines<'a>>>; 2],
+    /// Sorted when first needed.
+    overdue_lines: Option<BTreeMap<LaneKey<'a>, Vec<LineRef<'a>>>>,
     pub(crate) most_memory: MostMemory,
     last_shape: Option<(JobId, ShapeId)>,
     pub(crate) promises: Vec<Promise>,
@@ -84,6 +83,8 @@ pub(crate) struct Round<'a> {
     /// Shapes whose reason to wait was looked into.
     pub(crate) told: usize,
     pub(crate) tells_reasons: bool,
+    /// `None` in a full pass.
+    pub(crate) quick_pass: Option<QuickPass>,
     /// Reservations that there will be; [`apply`](berth_state::apply) bounds them.
     pub(crate) reserved: usize,
     /// See [`bar`](Self::bar).
@@ -94,7 +95,7 @@ pub(crate) struct Round<'a> {
     pub(crate) by_priority: ByPriority,
     pub(crate) placer: Option<&'a dyn Placer>,
     avoided_models: Option<&'a BTreeMap<JobId, Vec<GpuModel>>>,
-    pub(crate) runtimes: Option<&'a Runtimes>,
+    pub(crate) runtimes: Option<&'a RuntimePredictions>,
     /// The placer's latest choice for each job, with the tasks that it chose.
     pub(crate) choices: BTreeMap<JobId, (Choice, Vec<TaskPlacement>)>,
     pub(crate) declined: Declined,
@@ -129,7 +130,7 @@ impl<'a> Round<'a> {
             shapes: Shapes::new(),
             memos: Vec::new(),
             team_memo: TeamMemo::default(),
-            lines: Default::default(),
+            overdue_lines: None,
             most_memory: MostMemory::default(),
             last_shape: None,
             promises: Vec::new(),
@@ -140,6 +141,7 @@ impl<'a> Round<'a> {
             stopped: false,
             told: 0,
             tells_reasons: false,
+            quick_pass: None,
             reserved: view.state.reservations.len(),
             barring: (0, Vec::new()),
             holds: Holds::default(),
@@ -161,7 +163,11 @@ impl<'a> Round<'a> {
     }
 
     pub(crate) fn run(mut self, proposal: &'a Proposal, omitted: Omitted) -> Plan {
-        self.tells_reasons = self.limits.explain && !omitted.reasons;
+        self.tells_reasons = self.limits.explain && omitted.full_pass_until_ms.is_none();
+        self.quick_pass = omitted
+            .full_pass_until_ms
+            .filter(|_| omitted.loans)
+            .map(|at_ms| QuickPass::new(proposal, at_ms));
         self.by_priority = proposal.by_priority;
         self.placer = proposal.placer.as_deref();
         self.avoided_models = Some(&proposal.avoided_models);
@@ -322,8 +328,11 @@ impl<'a> Round<'a> {
 
     /// A job that could be started if there were room: pending, not spoken for, its back-off over.
     pub(crate) fn startable(&mut self, job: JobId) -> Option<&'a Job> {
-        let state = &self.view.state;
-        let record = state.jobs.get(&job)?;
+        self.if_startable(self.view.state.job(job)?)
+    }
+
+    pub(crate) fn if_startable(&mut self, record: &'a Job) -> Option<&'a Job> {
+        let (state, job) = (&self.view.state, record.id);
         if !record.is_pending()
             || state.reservations.contains_key(&job)
             || self.decided.contains(&job)
@@ -342,19 +351,32 @@ impl<'a> Round<'a> {
         Some(record)
     }
 
-    /// The lines of one lane: all that may start, or only their overdue jobs.
-    pub(crate) fn lines_of(&mut self, lane: LaneKey<'a>, only_overdue: bool) -> Lines<'a> {
-        let (state, index) = (&self.view.state, self.index);
-        let lanes = self.lines[usize::from(only_overdue)].get_or_insert_with(|| {
-            let mut lanes: BTreeMap<_, Lines<'a>> = BTreeMap::new();
-            let add = |line: (&'a Asked, _)| lanes.entry(line.0.lane()).or_default().push(line);
-            match only_overdue {
-                true => index.overdue(state).for_each(add),
-                false => index.lines(state).for_each(add),
+    pub(crate) fn pending_in(&self, lane: LaneKey<'_>) -> Option<&'a PendingLane> {
+        self.index.pending(&self.view.state).lane(lane)
+    }
+
+    /// The lines of a lane's jobs that may start.
+    pub(crate) fn lines_of(
+        &self,
+        lane: LaneKey<'_>,
+    ) -> impl Iterator<Item = LineRef<'a>> + use<'a> {
+        self.pending_in(lane)
+            .into_iter()
+            .flat_map(PendingLane::lines)
+    }
+
+    pub(crate) fn overdue_lines_of(
+        &mut self,
+        lane: LaneKey<'a>,
+    ) -> impl Iterator<Item = LineRef<'a>> {
+        let lanes = self.overdue_lines.get_or_insert_with(|| {
+            let mut lanes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for line in self.index.overdue(&self.view.state) {
+                lanes.entry(line.0.lane()).or_default().push(line);
             }
             lanes
         });
-        lanes.get(&lane).cloned().unwrap_or_default()
+        lanes.get(&lane).into_iter().flatten().copied()
     }
 
     /// What a job asks for, on the GPU models that its limits leave it now.

@@ -6,7 +6,7 @@ use berth_types::MILLI;
 use super::Round;
 use crate::clearing::Clearing;
 use crate::duration;
-use crate::learned::durations::Evidence;
+use crate::learned::durations::ForecastBasis;
 use crate::learned::placement::{Agent, Outlook};
 use crate::learned::ranking::Head;
 use crate::learned::urgency;
@@ -60,7 +60,7 @@ impl<'v> Round<'v, '_> {
             waited_s,
             peak_bytes: known.families.peak_bytes(job),
             has_evidence: job.spec.expected_ms > 0
-                || known.evidence(job, 0, Evidence::Comparable).is_some(),
+                || known.evidence(job, 0, ForecastBasis::Comparable).is_some(),
             ..Outlook::default()
         }
     }

@@ -1,7 +1,7 @@
 //! Backfill by predicted runtimes, expedited jobs, and the bounds on both.
 
 use berth_planner::policy::ProposedBundle;
-use berth_planner::{Planner, Proposal, Rest, Runtimes};
+use berth_planner::{Planner, Proposal, Rest, RuntimePredictions};
 use berth_state::BackfillPhase;
 use berth_types::{JobId, QueueTerms};
 
@@ -119,7 +119,7 @@ fn no_prediction_keeps_a_window_open_beyond_36_maximum_delays() {
             .map(|id| (site.lab.now_ms + 9_000 * HOUR, *id));
         let proposal = Proposal {
             bundles: vec![ProposedBundle::start(job)],
-            runtimes: Some(Runtimes {
+            runtimes: Some(RuntimePredictions {
                 ends: ends.collect(),
                 waiting: [(job, 1)].into(),
             }),

@@ -159,6 +159,8 @@ fn description() -> berth_types::orphan::TaskDescription {
         millicpu: 4,
         mem_bytes: 5,
         since_ms: 6,
-independent: true, allocation: false, ports: vec![20_007],
+        independent: true,
+        allocation: false,
+        ports: vec![20_007],
     }
 }

@@ -20,14 +20,14 @@ const LATE_MARGIN: u64 = 2;
 
 /// A policy's predictions. Without them, the planner goes by `expected` and time limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Runtimes {
+pub struct RuntimePredictions {
     /// The end of every running job, or [`UNKNOWN`](Self::UNKNOWN).
     pub ends: OrdSet<(u64, JobId)>,
     /// For some waiting jobs: the milliseconds that an attempt would run.
     pub waiting: BTreeMap<JobId, u64>,
 }
 
-impl Runtimes {
+impl RuntimePredictions {
     /// The end of a job that has no prediction.
     pub const UNKNOWN: u64 = u64::MAX;
 }
@@ -35,7 +35,7 @@ impl Runtimes {
 /// How long an attempt of a waiting job would run.
 pub(crate) fn runtime_ms(
     state: &State,
-    runtimes: Option<&Runtimes>,
+    runtimes: Option<&RuntimePredictions>,
     job: &Job,
     trust: Trust,
 ) -> Option<u64> {
@@ -65,7 +65,7 @@ pub(crate) fn trust_in(phase: BackfillPhase) -> Trust {
 
 /// The time until a blocked job's start, which shorter jobs may use.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Gap {
+pub(crate) struct BackfillGap {
     pub(crate) start_ms: Option<u64>,
     pub(crate) trust: Trust,
     pub(crate) phase: BackfillPhase,
@@ -85,14 +85,14 @@ impl Round<'_> {
     }
 
     /// True if a job that starts now ends within the gap.
-    pub(crate) fn fits_gap(&self, job: &Job, gap: Gap) -> bool {
+    pub(crate) fn fits_gap(&self, job: &Job, gap: BackfillGap) -> bool {
         self.is_within(gap, |trust| {
             runtime_ms(&self.view.state, self.runtimes, job, trust)
         })
     }
 
     /// True if some job of this one's line may. Those that the policy has predicted are in its proposal, and get a look anyway.
-    pub(crate) fn line_fits_gap(&self, job: &Job, gap: Gap) -> bool {
+    pub(crate) fn line_fits_gap(&self, job: &Job, gap: BackfillGap) -> bool {
         let state = &self.view.state;
         self.is_within(gap, |trust| {
             let shortest_ms = self
@@ -105,7 +105,7 @@ impl Round<'_> {
         })
     }
 
-    fn is_within(&self, gap: Gap, runtime_ms: impl Fn(Trust) -> Option<u64>) -> bool {
+    fn is_within(&self, gap: BackfillGap, runtime_ms: impl Fn(Trust) -> Option<u64>) -> bool {
         let Some(left_ms) = gap
             .start_ms
             .and_then(|start_ms| start_ms.checked_sub(self.view.now_ms))
@@ -136,7 +136,7 @@ impl Round<'_> {
                 if self.fits_gap(start, gap)
                     && !self.fits_gap(
                         start,
-                        Gap {
+                        BackfillGap {
                             trust: Trust::Enforced,
                             ..gap
                         },

@@ -29,7 +29,7 @@ use berth_state::{BackfillPhase, Job};
 use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 
 use crate::HeadReservation;
-use crate::backfill::predicted::Gap;
+use crate::backfill::predicted::BackfillGap;
 use crate::backfill::release::{Release, Trust, When};
 use crate::capacity::seat::Access;
 use crate::capacity::shape::Shape;
@@ -49,8 +49,8 @@ pub(crate) struct Promise {
 }
 
 impl Promise {
-    pub(crate) fn gap(&self) -> Gap {
-        Gap {
+    pub(crate) fn gap(&self) -> BackfillGap {
+        BackfillGap {
             start_ms: self.told.start_ms,
             trust: self.trust,
             phase: self.phase,
@@ -305,7 +305,7 @@ impl Round<'_> {
     }
 
     /// Only time limits count against a higher priority or class, against a quota, and with strict backfill against another user.
-    pub(crate) fn gap_for(&self, job: &Job, promise: &Promise) -> Gap {
+    pub(crate) fn gap_for(&self, job: &Job, promise: &Promise) -> BackfillGap {
         let (state, spec, gap) = (&self.view.state, &job.spec, promise.gap());
         if gap.trust == Trust::Enforced || gap.start_ms.is_none() || !state.has_guarantees() {
             return gap;
@@ -322,7 +322,7 @@ impl Round<'_> {
         });
         match is_believed {
             true => gap,
-            false => Gap {
+            false => BackfillGap {
                 trust: Trust::Enforced,
                 ..gap
             },

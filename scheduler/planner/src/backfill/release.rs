@@ -5,7 +5,7 @@ use berth_types::{Attempt, AttemptPhase, GroupSpec, JobId, JobSpec, TaskPhase, T
 use berth_state::command::Bundle;
 use berth_state::{Job, State};
 
-use super::predicted::{Runtimes, runtime_ms};
+use super::predicted::{RuntimePredictions, runtime_ms};
 use crate::index::{JobIndex, NEVER};
 
 /// An attempt without a known duration that has run for longer than this may be one that never ends, such as a
@@ -24,7 +24,7 @@ pub(crate) enum Trust {
 }
 
 /// A trust, with the policy's predictions.
-pub(crate) type Basis<'r> = (Trust, Option<&'r Runtimes>);
+pub(crate) type Basis<'r> = (Trust, Option<&'r RuntimePredictions>);
 
 /// When something is expected to end. Ordered by what is waited for first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -129,7 +129,7 @@ fn ends<'r>(
         .into_iter()
         .flatten()
         .map(|&(at_ms, id)| match at_ms {
-            Runtimes::UNKNOWN => (When::Unknown(0), id),
+            RuntimePredictions::UNKNOWN => (When::Unknown(0), id),
             _ => (When::At(at_ms.max(index.now_ms)), id),
         });
     predicted.chain(stated.into_iter().flatten().copied())

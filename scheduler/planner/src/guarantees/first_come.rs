@@ -13,6 +13,8 @@ use berth_state::teams::LaneKey;
 use berth_state::{Job, PendingKey, State, Turns};
 use berth_types::JobId;
 
+use crate::index::pending::LineRef;
+use crate::queues::depth::QUEUE_DEPTH;
 use crate::round::Round;
 
 /// Most turns in one plan, which keeps their command small. The next start continues.
@@ -98,6 +100,25 @@ impl<'a> Round<'a> {
             })
     }
 
+    /// A quick pass takes only the oldest lines and those of the users whose jobs start. Full passes and reviews see to the rest.
+    fn lines_passed_by(
+        &self,
+        placed: &[Placed<'a>],
+        lane: LaneKey<'a>,
+        priority: i32,
+    ) -> Vec<LineRef<'a>> {
+        let is_long =
+            |_: &_| self.quick_pass.is_some() && self.lines_of(lane).nth(QUEUE_DEPTH).is_some();
+        let Some(pending) = self.pending_in(lane).filter(is_long) else {
+            return self.lines_of(lane).collect();
+        };
+        let users = BTreeSet::from_iter(placed.iter().map(|start| &start.job.spec.user));
+        let oldest = pending.lines_with(priority..=priority).take(QUEUE_DEPTH);
+        let own = users.iter().flat_map(|user| pending.lines_of_user(user));
+        own.chain(oldest.filter(|(asked, _)| !users.contains(&asked.spec().user)))
+            .collect()
+    }
+
     fn find_turns_behind(&mut self, mut placed: Vec<Placed<'a>>, adds_running: bool) {
         let state = &self.view.state;
         let mut first = JobId(u64::MAX);
@@ -113,7 +134,7 @@ impl<'a> Round<'a> {
                 priority: Reverse(priority),
                 job,
             };
-            for line in self.lines_of(lane, false) {
+            for line in self.lines_passed_by(&placed, lane, priority) {
                 let range = key(JobId(0))..key(latest);
                 let is_left = |key: &&PendingKey| !self.decided.contains(&key.job);
                 let oldest = line

@@ -17,7 +17,7 @@ use berth_state::teams::LaneKey;
 use berth_state::{BackfillPhase, Job, Turns};
 use berth_types::{JobId, MILLI, NO_LIMIT, NodeId, TaskPlacement};
 
-use crate::backfill::predicted::{Gap, trust_in};
+use crate::backfill::predicted::{BackfillGap, trust_in};
 use crate::backfill::release::{self, Trust};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
@@ -46,8 +46,8 @@ struct Hold<'a> {
 }
 
 impl Hold<'_> {
-    fn gap(&self) -> Gap {
-        Gap {
+    fn gap(&self) -> BackfillGap {
+        BackfillGap {
             start_ms: self.start_ms,
             trust: trust_in(self.phase),
             phase: self.phase,
@@ -78,7 +78,7 @@ pub(crate) struct Holds<'a> {
 }
 
 impl Holds<'_> {
-    pub(crate) fn gaps(&self) -> impl Iterator<Item = (JobId, Gap)> {
+    pub(crate) fn gaps(&self) -> impl Iterator<Item = (JobId, BackfillGap)> {
         self.all.iter().map(|hold| (hold.job.id, hold.gap()))
     }
 }
@@ -86,6 +86,8 @@ impl Holds<'_> {
 /// The waiting jobs of a queue that were not looked at yet.
 struct Unheld<'a> {
     by_priority: Turns<'a>,
+    /// `by_priority` has the lines whose first job has a higher priority than this.
+    loaded_above: i32,
     overdue: Turns<'a>,
     seen: BTreeSet<JobId>,
     searches: usize,
@@ -199,8 +201,9 @@ impl<'a> Round<'a> {
             return;
         }
         let mut unheld = self.holds.queues.remove(&lane).unwrap_or_else(|| Unheld {
-            by_priority: Turns::of(self.lines_of(lane, false).into_iter(), None),
-            overdue: Turns::of(self.lines_of(lane, true).into_iter(), None),
+            by_priority: Turns::default(),
+            loaded_above: i32::MAX,
+            overdue: Turns::of(self.overdue_lines_of(lane), None),
             seen: BTreeSet::new(),
             searches: 0,
             closed: BTreeSet::new(),
@@ -208,6 +211,14 @@ impl<'a> Round<'a> {
             overdue_priority: None,
             overdue_classes: BTreeSet::new(),
         });
+        if job.spec.priority < unheld.loaded_above
+            && let Some(pending) = self.pending_in(lane)
+        {
+            pending
+                .lines_with(job.spec.priority + 1..=unheld.loaded_above)
+                .for_each(|line| unheld.by_priority.push(line));
+            unheld.loaded_above = job.spec.priority;
+        }
         while let Some((waiting, line)) = unheld.next(view, job) {
             let shape = self.contender(waiting);
             let hold = shape.and_then(|shape| match waiting.spec.priority > job.spec.priority {

@@ -16,6 +16,8 @@ use crate::round::Round;
 const BACKLOG_DELAYS: u64 = 24;
 /// A user who has run nothing for so many maximum delays is not above their share, which keeps their wait bounded.
 const IDLE_DELAYS: u64 = 36;
+/// Of more users than this, only those with the oldest jobs count as having a backlog.
+const MAX_BACKLOGGED: usize = 256;
 
 /// Of one lane. The share is the mean past usage of the users with a standing backlog.
 #[derive(Debug, Default)]
@@ -53,17 +55,8 @@ impl<'a> Round<'a> {
     }
 
     fn find_overload(&mut self, lane: LaneKey<'a>) -> Option<Overload<'a>> {
-        let (state, now_ms, lines) = (
-            &self.view.state,
-            self.view.now_ms,
-            self.lines_of(lane, false),
-        );
-        let heads = || {
-            lines
-                .iter()
-                .filter_map(|(_, line)| Some(line.get_min()?.job))
-        };
-        let oldest = state.job(heads().min()?)?;
+        let (state, now_ms, pending) = (&self.view.state, self.view.now_ms, self.pending_in(lane)?);
+        let oldest = state.job(pending.oldest_head()?)?;
         let delays_ago =
             |count: u64| now_ms.checked_sub(count.saturating_mul(state.max_delay_ms(oldest)));
         let since_ms =
@@ -72,7 +65,15 @@ impl<'a> Round<'a> {
             return None;
         }
         let mut backlogged = BTreeMap::<_, (i128, &Job, _)>::new();
-        for job in heads().filter_map(|id| state.job(id)) {
+        let mut users = Vec::from_iter(pending.users.values());
+        if users.len() > MAX_BACKLOGGED {
+            users.select_nth_unstable_by_key(MAX_BACKLOGGED, |user| {
+                user.first(state).map(|(first, _)| first.key.job)
+            });
+            users.truncate(MAX_BACKLOGGED);
+        }
+        let lines = users.into_iter().flat_map(|user| user.lines.values());
+        for job in lines.filter_map(|line| state.job(line.get_min()?.job)) {
             if queued_ms(job) <= since_ms
                 && job.spec.min_milligpu() > 0
                 && backlogged
@@ -94,18 +95,14 @@ impl<'a> Round<'a> {
             .checked_div(backlogged.len() as i128)?;
         let mut owed = Vec::from_iter(backlogged.into_values().filter(|(past, ..)| *past <= share));
         owed.sort_by_key(|(past, ..)| *past);
-        let above = lines.iter().map(|(asked, _)| asked.spec()).filter(|spec| {
-            let usage = self.preemptions.usage.parts(spec);
-            let ended_ms = || {
-                state
-                    .shares
-                    .get(&(lane.0.into(), spec.user.clone()))
-                    .map(|share| share.had_until_ms)
-            };
-            usage.past > share && (usage.held > 0 || ended_ms() > delays_ago(IDLE_DELAYS))
+        let idle_since_ms = delays_ago(IDLE_DELAYS);
+        let above = pending.users.iter().filter(|(name, user)| {
+            let usage = self.preemptions.usage.of_pending((name, lane.0), user);
+            usage.past > share
+                && (usage.held > 0 || user.usage(state, self.index).last_end_ms > idle_since_ms)
         });
         Some(Overload {
-            above: above.map(|spec| spec.user.as_str()).collect(),
+            above: above.map(|(name, _)| name.as_str()).collect(),
             classes: owed
                 .iter()
                 .flat_map(|(.., shape)| self.shapes.get(*shape).classes())

@@ -7,10 +7,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use berth_state::{Job, State, Turns};
-use berth_types::{JobId, JobSpec, TeamId};
+use berth_types::{JobId, TeamId};
 
 use super::usage::{Usage, UserUsage, weight};
 use super::{QueueIndex, Queues};
+use crate::JobIndex;
+use crate::index::pending::{JobRank, PendingLane, PendingUser};
 use crate::policy::{Action, Proposal, ProposedBundle, Rest};
 
 /// What is looked at next.
@@ -25,9 +27,12 @@ pub(crate) enum Item<'a> {
 }
 
 /// The jobs of one user, or of all if the queue has no fair share.
+#[derive(Default)]
 struct Strand<'a> {
+    user: Option<(&'a str, &'a PendingUser)>,
     bundles: VecDeque<(&'a ProposedBundle, Option<&'a Job>)>,
-    rest: Turns<'a>,
+    /// Made when first needed, since most users' turn never comes.
+    rest: Option<Box<Turns<'a>>>,
     /// Its first waiting job, which breaks ties between users.
     first: JobId,
 }
@@ -47,6 +52,7 @@ type Rank = (Reverse<i32>, Precedence, JobId, usize);
 pub(crate) struct Lane<'a> {
     pub(crate) key: (QueueIndex, TeamId),
     state: &'a State,
+    queue: &'a str,
     overdue: Turns<'a>,
     strands: Vec<Strand<'a>>,
     due: BinaryHeap<Reverse<Rank>>,
@@ -85,8 +91,24 @@ fn concerned<'a>(state: &'a State, bundle: &ProposedBundle) -> Option<&'a Job> {
 }
 
 impl<'a> Strand<'a> {
+    fn advance_rest(&mut self, skips_line: bool) {
+        let lines = self.user.iter().flat_map(|(_, user)| &user.lines);
+        let rest = self
+            .rest
+            .get_or_insert_with(|| Turns::of(lines, None).into());
+        if let Some((_, line)) = rest.pop().filter(|_| !skips_line) {
+            rest.move_up(line);
+        }
+    }
+
     fn peek(&self, state: &'a State) -> Option<Item<'a>> {
-        let rest = self.rest.peek();
+        let first = self
+            .user
+            .filter(|_| self.rest.is_none())
+            .and_then(|(_, user)| user.first(state));
+        let rest = first
+            .map(|(rank, _)| rank.key)
+            .or_else(|| self.rest.as_ref()?.peek());
         match self.bundles.front() {
             Some((bundle, job))
                 if !state.has_guarantees()
@@ -94,7 +116,10 @@ impl<'a> Strand<'a> {
             {
                 Some(Item::Bundle(bundle, *job))
             }
-            _ => Some(Item::Rest(state.job(rest?.job)?)),
+            _ => Some(Item::Rest(match first {
+                Some((_, job)) => job,
+                None => state.job(rest?.job)?,
+            })),
         }
     }
 }
@@ -105,102 +130,129 @@ impl<'a> Lane<'a> {
         state: &'a State,
         queues: &Queues<'a>,
         proposal: &'a Proposal,
-        index: &'a crate::JobIndex,
+        index: &'a JobIndex,
         usage: &mut Usage<'a>,
     ) -> Vec<Self> {
-        let strand = |spec: &'a JobSpec| {
-            (
-                queues.lane_of(spec),
-                state
-                    .has_fair_share(state.queue_name(spec))
-                    .then_some(spec.user.as_str()),
-            )
-        };
-        let mut parts: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
-        for bundle in &proposal.bundles {
-            let job = concerned(state, bundle);
-            parts
-                .entry(job.map(|job| strand(&job.spec)).unwrap_or_default())
-                .or_default()
-                .0
-                .push((bundle, job));
-        }
-        if proposal.rest == Rest::InTurn || state.has_guarantees() && !proposal.bundles.is_empty() {
-            for line in index.lines(state) {
-                parts.entry(strand(line.0.spec())).or_default().1.push(line);
-            }
-        }
-        let mut overdue: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for line in index.overdue(state) {
-            overdue
-                .entry(queues.lane_of(line.0.spec()))
-                .or_default()
-                .push(line);
-        }
-        let lane = |key, overdue: Vec<_>| Self {
+        let new_lane = |key| Self {
             key,
             state,
-            overdue: Turns::of(overdue.into_iter(), None),
+            queue: "",
+            overdue: Turns::default(),
             strands: Vec::new(),
             due: BinaryHeap::new(),
             expedited: &proposal.expedited,
             share: None,
         };
-        let mut lanes: Vec<Self> = Vec::new();
-        for ((key, user), (mut bundles, lines)) in parts {
-            if lanes.last().is_none_or(|last| last.key != key) {
-                lanes.push(lane(key, overdue.remove(&key).unwrap_or_default()));
+        let mut lanes = BTreeMap::new();
+        if proposal.rest == Rest::InTurn || state.has_guarantees() && !proposal.bundles.is_empty() {
+            for ((queue, team), pending) in index.pending(state).lanes() {
+                let key = (queues.index_by_name(queue).unwrap_or_default(), team);
+                lanes
+                    .entry(key)
+                    .or_insert_with(|| new_lane(key))
+                    .set_pending(queue, pending, index);
             }
+        }
+        let mut by_user: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for bundle in &proposal.bundles {
+            let job = concerned(state, bundle);
+            let key = job.map(|Job { spec, .. }| {
+                let is_fair = state.has_fair_share(state.queue_name(spec));
+                (queues.lane_of(spec), is_fair.then_some(spec.user.as_str()))
+            });
+            by_user
+                .entry(key.unwrap_or_default())
+                .or_default()
+                .push((bundle, job));
+        }
+        for ((key, user), mut bundles) in by_user {
             if state.has_guarantees() || user.is_some() {
                 bundles.sort_by_key(|(_, job)| Reverse(priority(*job)));
             }
-            let rest = Turns::of(lines.into_iter(), None);
-            let first = rest.peek().map(|key| key.job).unwrap_or_default();
-            let last = lanes.len() - 1;
-            lanes[last].strands.push(Strand {
-                bundles: bundles.into(),
+            lanes
+                .entry(key)
+                .or_insert_with(|| new_lane(key))
+                .strand_of(user)
+                .bundles = bundles.into();
+        }
+        for line in index.overdue(state) {
+            let key = queues.lane_of(line.0.spec());
+            lanes
+                .entry(key)
+                .or_insert_with(|| new_lane(key))
+                .overdue
+                .push(line);
+        }
+        for lane in lanes.values_mut() {
+            let mut ranks = Vec::with_capacity(lane.strands.len());
+            ranks.extend(
+                (0..lane.strands.len()).filter_map(|strand| lane.rank(strand, usage).map(Reverse)),
+            );
+            lane.due = ranks.into();
+        }
+        lanes.into_values().collect()
+    }
+
+    fn set_pending(&mut self, queue: &'a str, pending: &'a PendingLane, index: &JobIndex) {
+        self.queue = queue;
+        if !self.state.has_fair_share(queue) {
+            let rest = Some(Turns::of(pending.lines(), None).into());
+            return self.strands.push(Strand {
                 rest,
-                first,
+                ..Strand::default()
             });
         }
-        lanes.extend(overdue.into_iter().map(|(key, lines)| lane(key, lines)));
-        for lane in &mut lanes {
-            lane.share = lane.equal_share(usage);
-            (0..lane.strands.len()).for_each(|strand| lane.line_up(strand, usage));
+        self.strands
+            .extend(pending.users.iter().map(|(name, user)| {
+                Strand {
+                    user: Some((name, user)),
+                    first: user
+                        .first(self.state)
+                        .map(|(first, _)| first.key.job)
+                        .unwrap_or_default(),
+                    ..Strand::default()
+                }
+            }));
+        self.share = self.equal_share(pending, index);
+    }
+
+    /// Users with pending jobs are sorted by name. The others follow.
+    fn strand_of(&mut self, user: Option<&str>) -> &mut Strand<'a> {
+        let name = |strand: &Strand<'a>| strand.user.map(|(name, _)| name);
+        let mut at = self
+            .strands
+            .partition_point(|strand| strand.user.is_some() && name(strand) < user);
+        if self.strands.get(at).map(name) != Some(user) {
+            at = self.strands.len();
+            self.strands.push(Strand::default());
         }
-        lanes
+        &mut self.strands[at]
     }
 
     /// The mean past usage of the users who wait, and an equal part of the cluster's GPUs.
-    fn equal_share(&self, usage: &mut Usage<'a>) -> Option<UserUsage> {
-        if self.expedited.is_empty() || self.strands.len() < 2 {
+    fn equal_share(&self, pending: &PendingLane, index: &JobIndex) -> Option<UserUsage> {
+        let (state, users) = (self.state, pending.users.values());
+        if self.expedited.is_empty()
+            || users.len() < 2
+            || state.has_strict_fair_share(&users.clone().next()?.spec)
+        {
             return None;
         }
-        let waiting = self
-            .strands
-            .iter()
-            .filter(|strand| strand.rest.peek().is_some());
-        let mut specs = waiting
-            .map(|strand| &**strand.rest.asked(0).spec())
-            .peekable();
-        if self.state.has_strict_fair_share(specs.peek()?) {
-            return None;
-        }
-        let (users, past) = specs.fold((0, 0), |(users, past), spec| {
-            (users + 1, past + usage.parts(spec).past)
-        });
+        let count = users.len() as i128;
+        let past: i128 = users
+            .map(|user| user.usage(state, index).past(index.now_ms))
+            .sum();
         Some(UserUsage {
-            past: past / users,
-            held: weight(self.state.index.nodes.usable_milligpu) / users,
+            past: past / count,
+            held: weight(state.index.nodes.usable_milligpu) / count,
         })
     }
 
-    fn precedence(&self, job: &'a Job, usage: &mut Usage<'a>) -> Precedence {
-        let UserUsage { past, held } = usage.parts(&job.spec);
+    fn precedence(&self, job: JobId, UserUsage { past, held }: UserUsage) -> Precedence {
         let is_within = self
             .share
             .is_some_and(|share| past <= share.past && held < share.held);
-        match self.expedited.get(&job.id).filter(|_| is_within) {
+        match self.expedited.get(&job).filter(|_| is_within) {
             Some(position) => Precedence::Expedited(*position),
             None => Precedence::Usage(past + held),
         }
@@ -211,15 +263,25 @@ impl<'a> Lane<'a> {
         self.strands.len() > 1 || self.overdue.peek().is_some()
     }
 
-    fn rank(&self, strand: usize, usage: &mut Usage<'a>) -> Option<Rank> {
-        let job = self.strands[strand].peek(self.state)?.job();
-        let competing = job.filter(|job| self.strands.len() > 1 && job.replica.is_none());
-        Some((
-            Reverse(priority(job)),
-            competing.map_or(Precedence::Exempt, |job| self.precedence(job, usage)),
-            self.strands[strand].first,
-            strand,
-        ))
+    fn rank(&self, at: usize, usage: &mut Usage<'a>) -> Option<Rank> {
+        let strand = &self.strands[at];
+        let (next, spec) = match strand.user {
+            Some((_, user)) if strand.bundles.is_empty() && strand.rest.is_none() => {
+                (user.first(self.state)?.0, &user.spec)
+            }
+            _ => match strand.peek(self.state)?.job() {
+                Some(job) => (JobRank::of(job), &job.spec),
+                None => return Some((Reverse(i32::MAX), Precedence::Exempt, strand.first, at)),
+            },
+        };
+        let precedence = match strand.user {
+            _ if self.strands.len() < 2 || next.is_replica => Precedence::Exempt,
+            Some((name, user)) => {
+                self.precedence(next.key.job, usage.of_pending((name, self.queue), user))
+            }
+            None => self.precedence(next.key.job, usage.parts(spec)),
+        };
+        Some((next.key.priority, precedence, strand.first, at))
     }
 
     fn line_up(&mut self, strand: usize, usage: &mut Usage<'a>) {
@@ -263,8 +325,8 @@ impl<'a> Lane<'a> {
             let strand = &mut self.strands[index];
             if let Item::Bundle(..) = item {
                 strand.bundles.pop_front();
-            } else if let Some((_, line)) = strand.rest.pop().filter(|_| !skips_line) {
-                strand.rest.move_up(line);
+            } else {
+                strand.advance_rest(skips_line);
             }
             self.line_up(index, usage);
         }

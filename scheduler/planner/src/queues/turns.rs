@@ -36,8 +36,9 @@ impl<'a> Round<'a> {
         if let [lane] = lanes.as_mut_slice() {
             while lane
                 .peek()
-                .is_some_and(|item| self.serve(lane, item, proposal))
-            {}
+                .is_some_and(|item| !self.is_beyond_depth(item) && self.serve(lane, item, proposal))
+            {
+            }
             return;
         }
         let heads = lanes
@@ -48,7 +49,9 @@ impl<'a> Round<'a> {
         while let Some(index) = due.take() {
             let lane = &mut lanes[index];
             let item = lane.peek();
-            if item.is_some_and(|item| !self.serve(lane, item, proposal)) {
+            if item
+                .is_some_and(|item| self.is_beyond_depth(item) || !self.serve(lane, item, proposal))
+            {
                 return;
             }
             if let Some(job) = item.and_then(Item::job) {
@@ -69,7 +72,7 @@ impl<'a> Round<'a> {
                 || takes_part
                     && item
                         .job()
-                        .is_none_or(|job| self.startable(job.id).is_none());
+                        .is_none_or(|job| self.if_startable(job).is_none());
             let is_hopeless =
                 !is_over && takes_part && item.job().is_some_and(|job| self.is_hopeless(job));
             if is_hopeless && matches!(item, Item::Rest(job) if self.needs_no_look(job)) {
@@ -187,7 +190,10 @@ impl<'a> Round<'a> {
                     .saturating_add(self.queues.lent(&job.spec));
         }
         let shape = self.shape_of(job);
-        if self.may_reclaim(job, shape)
+        let memo = &self.memos[shape.index()];
+        let is_untried = memo.failed.is_empty() && memo.held_back.is_empty();
+        if is_untried && (self.queues.is_empty() || needs <= self.headroom(job))
+            || self.may_reclaim(job, shape)
             || self.may_reclaim_for_team(job, shape)
             || !self.speaks_for_line(job, shape)
         {
@@ -199,9 +205,6 @@ impl<'a> Round<'a> {
         }
         if !self.queues.is_empty() && needs > self.headroom(job) {
             return self.bind_line(&self.holds_against(job), job);
-        }
-        if memo.failed.is_empty() && memo.held_back.is_empty() {
-            return false;
         }
         let widest = self.widest_leeway(job);
         memo.failed.iter().any(|failed| failed.covers(widest))

@@ -7,6 +7,7 @@ use berth_state::{COUNTED_MS, State, milligpu_of};
 use berth_types::JobSpec;
 
 use crate::JobIndex;
+use crate::index::pending::{PendingUser, RecordedUsage};
 
 /// By user and queue, in the unit of [`Queue::had`](berth_state::Queue::had).
 type Sums<'a> = BTreeMap<(&'a str, &'a str), i128>;
@@ -23,10 +24,10 @@ pub(crate) struct UserUsage {
 pub(crate) struct Usage<'a> {
     state: &'a State,
     pub(crate) index: Cow<'a, JobIndex>,
-    /// Of the users who were asked for, with what is planned.
-    totals: BTreeMap<(&'a str, &'a str), UserUsage>,
-    reserved: Option<Sums<'a>>,
-    planned: Sums<'a>,
+    /// Of the users who were asked for by a job.
+    recorded: BTreeMap<(&'a str, &'a str), RecordedUsage>,
+    /// What reservations and this round add to it; counted when first needed.
+    planned: Option<Sums<'a>>,
 }
 
 /// What holding so much counts. Jobs without GPUs count a little, so that their users take turns, too.
@@ -39,9 +40,8 @@ impl<'a> Usage<'a> {
         Self {
             state,
             index,
-            totals: BTreeMap::new(),
-            reserved: None,
-            planned: Sums::new(),
+            recorded: BTreeMap::new(),
+            planned: None,
         }
     }
 
@@ -52,32 +52,34 @@ impl<'a> Usage<'a> {
     }
 
     pub(crate) fn parts(&mut self, spec: &'a JobSpec) -> UserUsage {
-        let (state, now_ms) = (self.state, self.index.now_ms);
-        let key @ (user, queue) = key(state, spec);
-        *self.totals.entry(key).or_insert_with(|| {
-            let running = self
-                .index
-                .holdings(state)
-                .get(queue)
-                .and_then(|users| users.get(user));
-            let reserved = self.reserved.get_or_insert_with(|| reserved(state));
-            UserUsage {
-                past: i128::from(state.past_usage(queue, user, now_ms))
-                    + running.map_or(0, |holding| holding.usage(now_ms)),
-                held: running.map_or(0, |holding| holding.weight)
-                    + reserved.get(&key).unwrap_or(&0)
-                    + self.planned.get(&key).unwrap_or(&0),
-            }
-        })
+        let key = key(self.state, spec);
+        let recorded = *self
+            .recorded
+            .entry(key)
+            .or_insert_with(|| RecordedUsage::of(self.state, &self.index, spec));
+        self.with_planned(key, &recorded)
+    }
+
+    /// The same from the index's cache, by user and queue.
+    pub(crate) fn of_pending(&mut self, key: (&'a str, &'a str), user: &PendingUser) -> UserUsage {
+        self.with_planned(key, user.usage(self.state, &self.index))
+    }
+
+    fn with_planned(&mut self, key: (&'a str, &'a str), recorded: &RecordedUsage) -> UserUsage {
+        UserUsage {
+            past: recorded.past(self.index.now_ms),
+            held: recorded.running.weight + self.planned().get(&key).unwrap_or(&0),
+        }
+    }
+
+    fn planned(&mut self) -> &mut Sums<'a> {
+        self.planned.get_or_insert_with(|| reserved(self.state))
     }
 
     /// A job of this user starts or stops.
     pub(crate) fn add(&mut self, spec: &'a JobSpec, weight: i128) {
         let key = key(self.state, spec);
-        *self.totals.get_mut(&key).map_or_else(
-            || self.planned.entry(key).or_default(),
-            |total| &mut total.held,
-        ) += weight;
+        *self.planned().entry(key).or_default() += weight;
     }
 }
 

@@ -122,8 +122,10 @@ impl Leader<'_> {
                 name.truncate(name.floor_char_boundary(berth_types::job::MAX_NAME_LEN));
             }
             task.gpus.truncate(berth_types::job::MAX_ITEMS);
-task.ports.truncate(berth_types::job::MAX_ITEMS);
-if self.state.cluster_version < berth_state::command::RELEASE_0_5 { task.ports.clear(); }
+            task.ports.truncate(berth_types::job::MAX_ITEMS);
+            if self.state.cluster_version < berth_state::command::RELEASE_0_5 {
+                task.ports.clear();
+            }
             *slot = Some(task);
         }
     }

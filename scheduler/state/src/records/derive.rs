@@ -66,7 +66,8 @@ impl State {
             node.reserved_mem_bytes = 0;
             (node.used_counted, node.reserved_counted) = Default::default();
             node.jobs.clear();
-            node.orphans.clear(); node.orphan_ports.clear();
+            node.orphans.clear();
+            node.orphan_ports.clear();
             node.ports.clear();
             node.resting = false;
             node.named = false;

@@ -72,7 +72,7 @@ pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use outbox::{MAX_MESSAGES, MAX_SUBSCRIBERS, Outbox};
 pub use ports::ports_of;
 pub(crate) use queue::decayed;
-pub use queue::{COUNTED_MS, Queue, held_milligpu, milligpu_of};
+pub use queue::{COUNTED_MS, Queue, USAGE_DECAY_STEP_MS, held_milligpu, milligpu_of};
 pub use restored::{DEFAULT_BUMP, MAX_BUMP, Orphan, OrphanTask, Restored};
 pub use rollout::Rollout;
 pub use saving::{FRESH_MS, Saving};

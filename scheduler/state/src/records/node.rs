@@ -170,7 +170,8 @@ impl Node {
             named: false,
             kubelet: None,
             of_agent: None,
-            orphans: BTreeSet::new(), orphan_ports: BTreeSet::new(),
+            orphans: BTreeSet::new(),
+            orphan_ports: BTreeSet::new(),
         }
     }
 

@@ -22,7 +22,8 @@ pub fn ports_of<'a>(
 impl Node {
     /// True if an attempt or an orphan has this port.
     pub fn is_port_leased(&self, port: u16) -> bool {
-        self.ports.contains_key(&port) || self.orphan_ports.iter().any(|(leased, _)| *leased == port)
+        self.ports.contains_key(&port)
+            || self.orphan_ports.iter().any(|(leased, _)| *leased == port)
     }
 
     /// Free ports of this node from a number on, around to the beginning.

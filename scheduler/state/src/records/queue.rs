@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::{Job, State};
 
 const HOUR_MS: u64 = 3_600_000;
+/// Past usage decays whenever the time passes a multiple of this.
+pub const USAGE_DECAY_STEP_MS: u64 = HOUR_MS;
 /// Most pairs of queue and user whose usage is kept; the one that was idle for longest is forgotten.
 const MAX_SHARES: usize = 20_000;
 /// Share of the past that is left after an hour, in 2^-32: the 168th root of one half.

@@ -237,7 +237,9 @@ impl State {
     pub(crate) fn reserve_for_orphan(&mut self, key: TaskKey, task: &OrphanTask) {
         if let Some(node) = self.node_mut(task.node()) {
             node.reserve(task.claim());
-            node.orphans.insert(key); node.orphan_ports.extend(task.ports.iter().map(|port| (*port, key)));
+            node.orphans.insert(key);
+            node.orphan_ports
+                .extend(task.ports.iter().map(|port| (*port, key)));
         }
     }
 

@@ -15,6 +15,7 @@ use imbl::shared_ptr::DefaultSharedPtr;
 use super::{Asked, PendingKey};
 
 /// Lines of pending jobs, one of whose heads is next.
+#[derive(Default)]
 pub struct Turns<'s> {
     lines: Vec<Line<'s>>,
     heads: BinaryHeap<Reverse<(PendingKey, usize)>>,
@@ -53,6 +54,19 @@ impl<'s> Turns<'s> {
         Self {
             heads: heads.collect(),
             lines,
+        }
+    }
+
+    /// Adds a line.
+    pub fn push(&mut self, (asked, jobs): (&'s Asked, &'s OrdSet<PendingKey>)) {
+        if let Some(&first) = jobs.get_min() {
+            self.heads.push(Reverse((first, self.lines.len())));
+            self.lines.push(Line {
+                asked,
+                jobs,
+                first,
+                rest: None,
+            });
         }
     }
 

@@ -179,8 +179,9 @@ impl<'a> Round<'a> {
         // Another team would take the GPUs that this user leaves.
         let has_rival_team = || {
             self.index
-                .lines(state)
-                .any(|(asked, _)| asked.spec().team() != lane.1)
+                .pending(state)
+                .lanes()
+                .any(|((_, team), _)| team != lane.1)
         };
         if !overload.above.contains(job.spec.user.as_str())
             || state.teams.is_active() && has_rival_team()
@@ -192,9 +193,9 @@ impl<'a> Round<'a> {
             let (mut unheld, mut usage) =
                 self.holds.owed.users.remove(&first.id).unwrap_or_else(|| {
                     let lines = self
-                        .lines_of(lane, false)
+                        .pending_in(lane)
                         .into_iter()
-                        .filter(|(asked, _)| asked.spec().user == first.spec.user);
+                        .flat_map(|pending| pending.lines_of_user(&first.spec.user));
                     (
                         Turns::of(lines, None),
                         self.preemptions.usage.of(&first.spec),
@@ -248,7 +249,7 @@ impl<'a> Round<'a> {
             }
             let lane = state.lane_of(&first.spec);
             let mut unheld = (self.holds.owed.unheld.remove(&lane))
-                .unwrap_or_else(|| Turns::of(self.lines_of(lane, false).into_iter(), None));
+                .unwrap_or_else(|| Turns::of(self.lines_of(lane), None));
             while self.holds.owed.looks < MAX_OWED
                 && self.hold_next(job, &mut unheld, &mut teams).is_some()
             {}

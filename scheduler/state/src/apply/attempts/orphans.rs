@@ -151,7 +151,8 @@ impl Transition<'_> {
             },
             millicpu: described.millicpu.min(offer.millicpu),
             mem_bytes: described.mem_bytes.min(offer.mem_bytes),
-            independent: described.independent, ports: described.ports.clone(),
+            independent: described.independent,
+            ports: described.ports.clone(),
         };
         orphan.tasks.insert(key.rank, task.clone());
         self.drop_reservations_on(node);
@@ -170,7 +171,14 @@ impl Transition<'_> {
 
     /// What the backup was about to start on an orphan's GPUs or ports is planned anew.
     fn stop_starts_on(&mut self, node: NodeId, orphan: &TaskDescription) {
-let has_its_port = |job: &Job| self.state.nodes.get(&node).is_some_and(|node| orphan.ports.iter().any(|port| node.ports.get(port) == Some(&job.id)));
+        let has_its_port = |job: &Job| {
+            self.state.nodes.get(&node).is_some_and(|node| {
+                orphan
+                    .ports
+                    .iter()
+                    .any(|port| node.ports.get(port) == Some(&job.id))
+            })
+        };
         let is_hit = |task: &TaskRecord| {
             task.phase == TaskPhase::Assigned
                 && task
@@ -245,7 +253,8 @@ let has_its_port = |job: &Job| self.state.nodes.get(&node).is_some_and(|node| or
             .or(orphan.stops.then_some(AttemptEnd::Completed));
         let node = self.state.node_mut(task.node())?;
         node.unreserve(task.claim());
-        node.orphans.remove(&key); node.orphan_ports.retain(|(_, holder)| *holder != key);
+        node.orphans.remove(&key);
+        node.orphan_ports.retain(|(_, holder)| *holder != key);
         self.touched.insert(task.node());
         Some(())
     }
