@@ -1,6 +1,8 @@
 //! The statements of `docs/operate/priorities.md`, under every policy.
 
 mod checkpoints;
+mod complaints;
+mod depth;
 mod limits;
 mod obstacles;
 mod order;

@@ -2,7 +2,7 @@
 
 use berth_planner::{Plan, PlanLimits, Planner, Reviewer, View};
 
-use super::busy::{Busy, default_policy};
+use super::busy::{Busy, USERS, default_policy};
 
 fn review(reviewer: &mut Reviewer, planner: &mut Planner, view: &View) {
     if let Some(request) = planner.review_request(view) {
@@ -11,9 +11,10 @@ fn review(reviewer: &mut Reviewer, planner: &mut Planner, view: &View) {
 }
 
 /// The mean number of records and nodes that replica, policy and planner look at when one job ends and another arrives.
-fn visits_per_end(nodes: u64, waiting: usize) -> u64 {
+fn visits_per_end(nodes: u64, waiting: usize, users: u64) -> u64 {
     const ENDS: u64 = 100;
     let mut busy = Busy::new(nodes, Planner::with_reviews(0));
+    busy.users = users;
     busy.warm_up(waiting, |_, _| {});
     // After a review, the network decides. Its first round reads all jobs.
     busy.tick(1_000);
@@ -44,14 +45,23 @@ mod full_size {
 
     #[test]
     fn one_end_costs_about_the_same_on_a_hundred_times_the_cluster() {
-        let (small, large) = (visits_per_end(100, 1_000), visits_per_end(10_000, 100_000));
+        let (small, large) = (
+            visits_per_end(100, 1_000, USERS),
+            visits_per_end(10_000, 100_000, USERS),
+        );
         println!("{small} visits on 100 nodes, {large} on 10,000");
         assert!(large <= 3 * small);
     }
 
     #[test]
     fn one_end_costs_about_the_same_on_ten_times_the_cluster() {
-        assert!(visits_per_end(1_000, 10_000) <= 3 * visits_per_end(100, 1_000));
+        assert!(visits_per_end(1_000, 10_000, USERS) <= 3 * visits_per_end(100, 1_000, USERS));
+    }
+
+    #[test]
+    fn one_end_visits_fewer_records_than_there_are_users() {
+        let visits = visits_per_end(300, 10_000, 10_000);
+        assert!(visits < 10_000, "{visits}");
     }
 
     /// An audited planner panics otherwise.

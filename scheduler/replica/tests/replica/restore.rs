@@ -41,6 +41,7 @@ impl Cluster {
             job_name: "late".into(),
             user: "bob".into(),
             gpus: vec![0, 1],
+            ports: vec![20_001],
             ..TaskDescription::default()
         };
         let events = asked
@@ -97,6 +98,13 @@ fn a_job_that_the_backup_lacks_keeps_its_gpus_under_the_next_leader_until_it_is_
             (JobState::Running, "Orphaned", "bob")
         );
         assert_eq!(cluster.orders(), (vec![], vec![]));
+        assert!(
+            cluster
+                .state()
+                .nodes
+                .values()
+                .all(|node| node.is_port_leased(20_001))
+        );
         if is_first {
             cluster.replicas.remove(&cluster.leader());
             cluster.run(2_000);
@@ -126,6 +134,13 @@ fn a_job_that_the_backup_lacks_keeps_its_gpus_under_the_next_leader_until_it_is_
     cluster.report(1, key(LOST, 1, 0), exit(143));
     cluster.report(2, key(LOST, 1, 1), exit(143));
     assert_eq!(cluster.orders().0, [key(new, 1_001, 0)]);
+    assert!(
+        cluster
+            .state()
+            .nodes
+            .values()
+            .all(|node| node.orphan_ports.is_empty())
+    );
     assert_eq!(cluster.state().finished_by_class, [0, 0, 1, 0]);
 }
 

@@ -1,0 +1,204 @@
+//! Situations that users of other schedulers have reported, scaled down and with default settings.
+
+use berth_types::{ArraySpec, Indices, JobId, JobSpec};
+
+use super::{HOUR, MINUTE, Site};
+use crate::lab;
+
+/// Submission time, user, GPUs, time limit and runtime. Times are in minutes.
+type Submission = (u64, &'static str, u32, u64, u64);
+
+/// The minute in which each job starts. `adjust` edits each spec before it is submitted.
+fn start_minutes(mut site: Site, jobs: &[Submission], adjust: impl Fn(&mut JobSpec)) -> Vec<u64> {
+    let (mut ids, mut starts) = (vec![JobId(0); jobs.len()], vec![u64::MAX; jobs.len()]);
+    for minute in 0..3_000 {
+        for (at, &(submitted, user, gpus, limit, runtime)) in jobs.iter().enumerate() {
+            if submitted == minute {
+                ids[at] = site.submit(gpus, |spec| {
+                    (spec.user, spec.time_limit_ms) = (user.into(), limit * MINUTE);
+                    adjust(spec);
+                });
+            } else if starts[at].saturating_add(runtime) == minute {
+                site.lab.end(ids[at], 0);
+            }
+        }
+        site.pass(0);
+        for (start, id) in starts.iter_mut().zip(&ids) {
+            if site.runs(*id) {
+                *start = minute.min(*start);
+            }
+        }
+        if !starts.contains(&u64::MAX) {
+            break;
+        }
+        site.lab.now_ms += MINUTE;
+    }
+    starts
+}
+
+fn cluster(nodes: &[u16]) -> Site {
+    Site::new("learned", nodes)
+}
+
+/// flux-sched 572.
+#[test]
+fn mixed_sizes_take_at_most_one_wave_more_than_a_perfect_packing() {
+    for limit in [0, 11] {
+        let jobs = [1, 1, 2, 1, 1, 1, 1, 1, 1, 1, 1, 4, 3, 2, 2, 2, 3]
+            .map(|gpus| (0, "a", gpus, limit, 10));
+        let starts = start_minutes(cluster(&[1; 4]), &jobs, |_| {});
+        assert!(starts.iter().all(|start| *start <= 70), "{starts:?}");
+    }
+}
+
+/// KAI-Scheduler 1969.
+#[test]
+fn freed_nodes_gather_for_a_gang_and_a_short_job_uses_them_meanwhile() {
+    let mut jobs = vec![(50, "b", 32, 121, 120), (65, "c", 8, 11, 10)];
+    jobs.extend((0..20).map(|number| (15 * number, "a", 8, 61, 60)));
+    assert_eq!(
+        start_minutes(cluster(&[8; 4]), &jobs, |_| {})[..2],
+        [105, 65]
+    );
+}
+
+/// Volcano 3095.
+#[test]
+fn small_jobs_do_not_overtake_a_large_one_with_a_higher_priority() {
+    let mut jobs = vec![(0, "a", 4, 0, 10), (1, "b", 5, 0, 10)];
+    jobs.extend((2..20).map(|minute| (minute, "c", 1, 0, 20)));
+    let starts = start_minutes(cluster(&[6]), &jobs, |spec| {
+        spec.priority = (spec.user != "c").into()
+    });
+    assert_eq!(starts[1], 10);
+}
+
+/// PBS community thread 533.
+#[test]
+fn backfill_reservation_does_not_slip_for_a_heavier_user_in_another_queue() {
+    let mut jobs = vec![
+        (10, "light", 2, 61, 60),
+        (0, "heavy", 1, 61, 60),
+        (0, "heavy", 1, 121, 120),
+    ];
+    jobs.extend([(11, "heavy", 1, 181, 180); 5]);
+    let mut site = cluster(&[1; 2]);
+    for queue in ["light", "heavy"] {
+        site.set_queue(queue, |_| {});
+    }
+    assert_eq!(
+        start_minutes(site, &jobs, |spec| spec.queue.clone_from(&spec.user))[0],
+        120
+    );
+}
+
+/// cbio-cluster 204.
+#[test]
+fn array_that_has_filled_the_cluster_for_days_leaves_freed_gpus_to_another_user() {
+    let mut site = cluster(&[4; 5]);
+    site.submit(1, |spec| {
+        spec.time_limit_ms = 49 * HOUR;
+        spec.array = Some(Box::new(ArraySpec {
+            indices: Indices::of_numbers(0..320),
+            ..ArraySpec::default()
+        }));
+    });
+    site.pass(0);
+    site.pass(28 * HOUR);
+    let others = [(); 10].map(|()| {
+        site.submit(1, |spec| {
+            (spec.user, spec.time_limit_ms) = ("b".into(), 4 * HOUR)
+        })
+    });
+    site.pass(20 * HOUR);
+    for element in site.lab.state.active.clone().into_iter().take(others.len()) {
+        site.lab.end(element, 0);
+        site.pass(MINUTE);
+    }
+    assert_eq!(others.map(|job| site.runs(job)), [true; 10]);
+}
+
+/// Volcano 4165.
+#[test]
+fn users_of_cpu_jobs_share_equally_whoever_came_first() {
+    let jobs = [(0, "a"), (1, "b"), (2, "c")]
+        .map(|(minute, user)| [(minute, user, 1, 0, 5); 60])
+        .concat();
+    let starts = start_minutes(cluster(&[0; 3]), &jobs, |spec| {
+        let resources = &mut spec.groups[0].resources;
+        (resources.milligpu, resources.millicpu) = (0, 16_000);
+    });
+    let second_wave = starts
+        .chunks(60)
+        .map(|starts| starts.iter().filter(|start| **start == 5).count());
+    assert_eq!(Vec::from_iter(second_wave), [4, 4, 4]);
+}
+
+fn estimated_wait_minutes<const N: usize>(site: &mut Site, jobs: [JobId; N]) -> [u64; N] {
+    let estimates = site.round().foreseen.expect("they are due");
+    jobs.map(|job| {
+        (estimates[&job].expected.expect("it has an estimate").at_ms - site.lab.now_ms) / MINUTE
+    })
+}
+
+/// flux-sched 1015.
+#[test]
+fn start_estimates_of_cluster_wide_gangs_follow_one_another() {
+    let mut site = cluster(&[1; 54]);
+    let [_, waiting @ ..] = ["a", "b", "c", "d"].map(|user| {
+        site.submit(54, |spec| {
+            (spec.user, spec.time_limit_ms) = (user.into(), 126 * MINUTE)
+        })
+    });
+    site.round();
+    site.lab.now_ms += 28 * MINUTE;
+    assert_eq!(estimated_wait_minutes(&mut site, waiting), [98, 224, 350]);
+}
+
+/// cbio-cluster 260.
+#[test]
+fn start_estimate_discounts_a_time_limit_that_is_never_reached() {
+    let mut site = cluster(&[1]);
+    for _ in 0..8 {
+        let job = site.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
+        site.pass(18 * MINUTE);
+        site.lab.end(job, 0);
+    }
+    site.start(1, |spec| spec.time_limit_ms = 10 * HOUR);
+    let next = site.submit(1, |spec| spec.user = "b".into());
+    site.lab.now_ms += 13 * MINUTE;
+    let [minutes] = estimated_wait_minutes(&mut site, [next]);
+    assert!((2..15).contains(&minutes), "{minutes}");
+}
+
+/// flux-core 6358.
+#[test]
+fn short_job_backfills_while_a_gang_waits_for_a_job_of_unknown_length() {
+    let jobs = [
+        (0, "a", 2, 0, 600),
+        (1, "b", 4, 0, 60),
+        (200, "c", 1, 11, 10),
+        (201, "d", 1, 0, 1_200),
+    ];
+    assert_eq!(
+        start_minutes(cluster(&[1; 4]), &jobs, |_| {}),
+        [0, 600, 200, 660]
+    );
+}
+
+/// KubeRay 2099.
+#[test]
+fn head_and_workers_start_together_on_different_gpu_models() {
+    let mut site = cluster(&[8; 2]);
+    site.lab.add_node(lab::node("small", 1, "t4"));
+    let mut jobs = vec![(1, "b", 16, 0, 60)];
+    jobs.extend((0..9).map(|number| (10 * number, "a", 4, 0, 30)));
+    let starts = start_minutes(site, &jobs, |spec| {
+        if spec.user == "b" {
+            let mut head = lab::group(1, 1_000);
+            (head.name, head.resources.gpu_types) = ("head".into(), vec!["t4".into()]);
+            spec.groups.insert(0, head);
+        }
+    });
+    assert_eq!(starts[0], 30);
+}
