@@ -8,6 +8,7 @@ use crate::backfill::release::{self, Release, Trust};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{self, WaitCode, WaitReason};
+use crate::guarantees::overload::queued_ms;
 use crate::place::place;
 use crate::policy::Backfill;
 use crate::round::Round;
@@ -167,7 +168,13 @@ impl<'a> Round<'a> {
             &promised,
         );
         let text = self.tells_reasons.then(|| self.promise_text(shape, &told));
-        self.promises.push(Promise { told, trust, phase });
+        self.promises.push(Promise {
+            told,
+            trust,
+            phase,
+            // Baselines run as published, and assume no start.
+pending_since_ms: if state.has_guarantees() { queued_ms(job) } else { now_ms },
+        });
         Some(WaitReason::new(WaitCode::Resources, text?))
     }
 

@@ -17,6 +17,8 @@ use crate::round::Round;
 /// Once a job has missed its predicted start, others must fit so many times into the time that is left. Otherwise each job of a sweep
 /// would make room for the next.
 const LATE_MARGIN: u64 = 2;
+/// A job with an unknown start is assumed to need this part of its wait so far once more. Its nodes would otherwise take no job, however short.
+const ASSUMED_WAIT_PART: u64 = 4;
 
 /// A policy's predictions. Without them, the planner goes by `expected` and time limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,6 +71,17 @@ pub(crate) struct BackfillGap {
     pub(crate) start_ms: Option<u64>,
     pub(crate) trust: Trust,
     pub(crate) phase: BackfillPhase,
+    pub(crate) pending_since_ms: u64,
+}
+
+impl BackfillGap {
+    fn length_ms(self, now_ms: u64) -> Option<u64> {
+        match self.start_ms {
+            Some(start_ms) => start_ms.checked_sub(now_ms),
+            None => (self.trust == Trust::Predicted)
+                .then(|| now_ms.saturating_sub(self.pending_since_ms) / ASSUMED_WAIT_PART),
+        }
+    }
 }
 
 impl Round<'_> {
@@ -106,10 +119,7 @@ impl Round<'_> {
     }
 
     fn is_within(&self, gap: BackfillGap, runtime_ms: impl Fn(Trust) -> Option<u64>) -> bool {
-        let Some(left_ms) = gap
-            .start_ms
-            .and_then(|start_ms| start_ms.checked_sub(self.view.now_ms))
-        else {
+        let Some(left_ms) = gap.length_ms(self.view.now_ms) else {
             return false;
         };
         let margin = if gap.phase == BackfillPhase::Late {
@@ -146,9 +156,7 @@ impl Round<'_> {
                 }
             }
             if gap.phase == BackfillPhase::Unopened {
-                let wait_ms = gap
-                    .start_ms
-                    .map_or(0, |ms| ms.saturating_sub(self.view.now_ms));
+                let wait_ms = gap.length_ms(self.view.now_ms).unwrap_or(0);
                 self.plan.backfill_windows.entry(job).or_insert(wait_ms);
             }
         }

@@ -46,6 +46,7 @@ pub(crate) struct Promise {
     /// What the durations of those who may borrow from it are told by.
     pub(crate) trust: Trust,
     pub(crate) phase: BackfillPhase,
+    pub(crate) pending_since_ms: u64,
 }
 
 impl Promise {
@@ -54,6 +55,7 @@ impl Promise {
             start_ms: self.told.start_ms,
             trust: self.trust,
             phase: self.phase,
+            pending_since_ms: self.pending_since_ms,
         }
     }
 
@@ -307,7 +309,7 @@ impl Round<'_> {
     /// Only time limits count against a higher priority or class, against a quota, and with strict backfill against another user.
     pub(crate) fn gap_for(&self, job: &Job, promise: &Promise) -> BackfillGap {
         let (state, spec, gap) = (&self.view.state, &job.spec, promise.gap());
-        if gap.trust == Trust::Enforced || gap.start_ms.is_none() || !state.has_guarantees() {
+        if gap.trust == Trust::Enforced || !state.has_guarantees() {
             return gap;
         }
         let is_believed = state.job(promise.told.job).is_some_and(|head| {

@@ -51,6 +51,7 @@ impl Hold<'_> {
             start_ms: self.start_ms,
             trust: trust_in(self.phase),
             phase: self.phase,
+            pending_since_ms: super::overload::queued_ms(self.job),
         }
     }
 }

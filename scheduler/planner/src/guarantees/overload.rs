@@ -30,7 +30,7 @@ pub(crate) struct Overload<'a> {
     pub(crate) above: BTreeSet<&'a str>,
 }
 
-fn queued_ms(job: &Job) -> u64 {
+pub(crate) fn queued_ms(job: &Job) -> u64 {
     job.past
         .last()
         .map_or(job.submitted_ms, |past| past.ended_ms)
