@@ -147,7 +147,7 @@ fn one_short_job_of_a_family_probes_the_slow_model_and_no_long_one_does() {
 }
 
 /// Each user's part of the GPU time in a month in which all ask for twice their share, over an equal part.
-fn shares_under_overload(policy: &str) -> BTreeMap<String, f64> {
+fn shares_under_overload(policy: &str, site: &str) -> BTreeMap<String, f64> {
     const MONTH_S: f64 = 30.0 * 86_400.0;
     // GPUs, mean runtime, and the factor by which `expected` is off.
     let users = [
@@ -170,7 +170,16 @@ fn shares_under_overload(policy: &str) -> BTreeMap<String, f64> {
             at_s += f64::from(gpus) * run_s / 21.0;
         }
     }
-    let run = report(&nodes(8, 8), &jobs, &format!("--policy {policy} {UNSAVED}"));
+    jobs.insert_str(0, "job_id,submit_s,user,family,gpus,run_s,end,expected_s\n");
+    let cluster = format!("site = 'site.toml'\n{}", nodes(8, 8));
+    let run = run_files(
+        &[
+            ("c.toml", &cluster),
+            ("site.toml", site),
+            ("jobs.csv", &jobs),
+        ],
+        &format!("--policy {policy}"),
+    );
     let mut shares = BTreeMap::<String, f64>::new();
     for (at, job) in run["per_job"].as_array().expect("rows").iter().enumerate() {
         let held_s = of(&run, at, "end_s").min(MONTH_S) - of(&run, at, "start_s").min(MONTH_S);
@@ -185,9 +194,19 @@ fn shares_under_overload(policy: &str) -> BTreeMap<String, f64> {
 
 mod long {
     #[test]
+    fn users_of_competing_teams_stay_near_their_share() {
+        let site = "teams.x.members = ['brief', 'wide', 'silent']\nteams.y.members = ['long', 'honest', 'understating']";
+        for policy in ["learned", "fifo"] {
+            let shares = super::shares_under_overload(policy, site);
+            println!("{policy}: {shares:.3?}");
+            assert!(shares.values().all(|share| (0.9..1.15).contains(share)));
+        }
+    }
+
+    #[test]
     fn each_user_gets_their_share_of_an_overloaded_month_whatever_they_state() {
         for policy in ["learned", "fifo"] {
-            let shares = super::shares_under_overload(policy);
+            let shares = super::shares_under_overload(policy, "[teams]");
             println!("{policy}: {shares:.3?}");
             assert!(shares.values().all(|share| (0.95..1.05).contains(share)));
             assert!(shares["understating"] < 1.01 * shares["honest"]);

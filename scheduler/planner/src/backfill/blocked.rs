@@ -173,7 +173,11 @@ impl<'a> Round<'a> {
             trust,
             phase,
             // Baselines run as published, and assume no start.
-pending_since_ms: if state.has_guarantees() { queued_ms(job) } else { now_ms },
+            pending_since_ms: if state.has_guarantees() {
+                queued_ms(job)
+            } else {
+                now_ms
+            },
         });
         Some(WaitReason::new(WaitCode::Resources, text?))
     }

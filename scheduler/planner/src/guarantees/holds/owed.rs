@@ -23,6 +23,8 @@ use crate::teams::{Teams, branch};
 
 /// Most lanes of a round that can get such holds, and most of their jobs that are looked at.
 const MAX_OWED: usize = 32;
+/// A team that lags another by more than this catches up before its users are balanced.
+const TEAM_LAG_PERCENT: u128 = 4;
 /// The maximum delays of a job's wait for which predictions count against its hold: for a team, and for a user. Over weeks, their errors
 /// would add up to several percent of a share.
 const PREDICTED_DELAYS: (u64, u64) = (24, 72);
@@ -165,6 +167,19 @@ impl<'a> Round<'a> {
             && !self.view.state.is_overdue(job, self.view.now_ms)
     }
 
+    /// True if a job's team has had clearly less than another that waits, and would take the GPUs that a hold leaves idle.
+    fn is_team_behind(&mut self, job: &'a Job) -> bool {
+        let shape = self.shape_of(job);
+        let (team, models) = (job.spec.team(), self.usable_models(shape));
+        self.queues.teams.as_ref().is_some_and(|teams| {
+            let mut waiting = self.index.pending(&self.view.state).lanes();
+            waiting.any(|((_, other), _)| {
+                let past = |team, other| teams.served_beside(team, other, &models).past;
+                past(team, other) * (100 + TEAM_LAG_PERCENT) < past(other, team) * 100
+            })
+        })
+    }
+
     /// Makes as many holds for each user who is owed their share as would bring them level with this job's.
     pub(super) fn hold_for_users_behind(&mut self, job: &Job) {
         let state = &self.view.state;
@@ -176,16 +191,7 @@ impl<'a> Round<'a> {
         };
         let lane = state.lane_of(&job.spec);
         let overload = self.overload(lane);
-        // Another team would take the GPUs that this user leaves.
-        let has_rival_team = || {
-            self.index
-                .pending(state)
-                .lanes()
-                .any(|((_, team), _)| team != lane.1)
-        };
-        if !overload.above.contains(job.spec.user.as_str())
-            || state.teams.is_active() && has_rival_team()
-        {
+        if !overload.above.contains(job.spec.user.as_str()) || self.is_team_behind(job) {
             return;
         }
         let level = self.preemptions.usage.of(&job.spec) + weight(job.spec.min_milligpu());
@@ -248,8 +254,15 @@ impl<'a> Round<'a> {
                 continue;
             }
             let lane = state.lane_of(&first.spec);
-            let mut unheld = (self.holds.owed.unheld.remove(&lane))
-                .unwrap_or_else(|| Turns::of(self.lines_of(lane), None));
+            let mut unheld = (self.holds.owed.unheld.remove(&lane)).unwrap_or_else(|| {
+                // What the team is owed goes to those of its users who are within their share.
+                let overload = self.overload(lane);
+                Turns::of(
+                    self.lines_of(lane)
+                        .filter(|(asked, _)| !overload.above.contains(asked.spec().user.as_str())),
+                    None,
+                )
+            });
             while self.holds.owed.looks < MAX_OWED
                 && self.hold_next(job, &mut unheld, &mut teams).is_some()
             {}
