@@ -12,7 +12,7 @@ mod commands;
 mod complete;
 mod doctor;
 mod local;
-mod made_up;
+mod simulated;
 mod top;
 
 use std::io::IsTerminal;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use berth_client::Client;
 use berth_client::logs::copy;
-use berth_client::tiles::Tiles;
+use berth_client::overview_cache::Tiles;
 use berth_proto::v1::LogsRequest;
 use berth_types::{JobFilter, JobId, JobState, JobView};
 use tokio::sync::mpsc;
@@ -16,7 +16,7 @@ use self::frame::Frame;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::process::asked_to_end;
-use crate::show::other;
+use crate::show::cluster;
 use crate::step::terminal;
 
 const EVERY: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ impl Top {
             Pane::Ranks if job.attempt.is_some() => {
                 frame::ranks(&job, &client.curves(job.id).await?, &self.tiles)
             }
-            Pane::Ranks | Pane::Why => other::why(&client.why(id).await?).text,
+            Pane::Ranks | Pane::Why => cluster::why(&client.why(id).await?).text,
             Pane::Logs => {
                 let (mut output, tail_bytes) = (Vec::new(), Some(TAIL_BYTES));
                 let request = LogsRequest {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_config::nearest;
+use berth_config::suggest;
 use berth_proto::channel;
 use berth_tls::Dialler;
 use serde_json::Value;

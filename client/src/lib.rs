@@ -11,24 +11,24 @@
 pub mod address;
 pub mod attach;
 mod calls;
-pub mod cause;
 pub mod change;
 mod client;
-pub mod ends;
 mod error;
 pub mod events;
 pub mod fetch;
 pub mod files_digest;
+pub mod finished_elements;
 pub mod follow;
 pub mod local_cluster;
 pub mod logs;
 pub mod lookup;
 pub mod node_names;
+pub mod overview_cache;
 pub mod rerun;
+pub mod root_cause;
 mod submit;
 #[cfg(test)]
 mod tests;
-pub mod tiles;
 mod unary;
 pub mod upload;
 pub mod workers;

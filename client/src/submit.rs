@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use berth_api::Accepted;
-use berth_proto::{DecodeError, rpc, run, v1};
-use berth_types::options::DASHBOARD_LABEL;
-use berth_types::rules::RELEASE_0_3;
+use berth_proto::{DecodeError, env_vars, rpc, v1};
+use berth_types::job_rules::RELEASE_0_3;
+use berth_types::legacy_labels::DASHBOARD_LABEL;
 use berth_types::workflow::MAX_WORKFLOW_BYTES;
 use berth_types::{ApiError, ErrorKind, Fault, JobId, JobSpec, Workflow};
 use futures_util::future::BoxFuture;
@@ -41,8 +41,8 @@ fn as_released(spec: &mut JobSpec) {
         spec.labels.insert(DASHBOARD_LABEL.into(), port.to_string());
     }
     if let Some(origin) = spec.origin.take() {
-        run::publish(&origin, &spec.work_dir, None, &mut spec.env);
-        run::name_caller(&origin, &mut spec.env);
+        env_vars::publish(&origin, &spec.work_dir, None, &mut spec.env);
+        env_vars::name_caller(&origin, &mut spec.env);
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_proto::v1;
 use berth_proto::v1::cluster_server::{Cluster, ClusterServer};
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{ApiError, ErrorKind, JobSpec};
 use futures_util::stream::Empty;
 use tonic::body::Body;

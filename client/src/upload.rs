@@ -2,7 +2,7 @@
 //!
 //! The archive is cut where its content says so. A changed file then changes the chunks around it and no others.
 
-mod exceptions;
+mod forced_includes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Metadata};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use berth_proto::chunk::{MAX_ASKED, MAX_UPLOAD_BYTES};
 use berth_proto::{CHUNK_BYTES, v1};
 use berth_types::Upload;
-use berth_types::supply::hex;
+use berth_types::job_inputs::hex;
 use fastcdc::v2020::StreamCDC;
 use ignore::WalkBuilder;
 use sha2::{Digest, Sha256};
@@ -134,7 +134,7 @@ impl Listing {
         }
         listing.add_exceptions()?;
         listing.note_links();
-        exceptions::note_submodules(&listing.root, &mut listing.notes);
+        forced_includes::note_submodules(&listing.root, &mut listing.notes);
         Ok(listing)
     }
 
@@ -180,7 +180,7 @@ impl Listing {
             .iter()
             .map(|(name, _)| name.as_path())
             .collect();
-        let files = exceptions::of(&self.root, &listed, MAX_FILES + 1, &mut self.notes);
+        let files = forced_includes::of(&self.root, &listed, MAX_FILES + 1, &mut self.notes);
         let names = files.iter().flat_map(|file| file.ancestors());
         let names = names.filter(|name| *name != Path::new("") && !listed.contains(name));
         let paths: BTreeSet<PathBuf> = names.map(|name| self.root.join(name)).collect();

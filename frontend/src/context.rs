@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use berth_agent_protocol::step::LEADER_FILE;
 use berth_client::Client;
 use berth_client::address::{Address, Sources};
-use berth_proto::run::JOB_TLS;
+use berth_proto::env_vars::JOB_TLS;
 use berth_tls::Dialler;
 use clap::Args;
 

@@ -1,7 +1,7 @@
 //! What the reader of job files is told of this host.
 
 #[cfg(test)]
-mod laws;
+mod proptests;
 
 use std::io;
 use std::path::{Path, PathBuf};

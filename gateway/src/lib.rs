@@ -7,25 +7,25 @@
 //! Start reading at `door` (what becomes of a request), then `proxy` and `service`. `link` talks to the leader.
 
 mod affinity;
-mod browsers;
-mod door;
-mod keys;
-mod link;
+mod auth;
+mod cors;
+mod endpoints;
+mod error;
+mod handler;
+mod inspector;
+mod leader_link;
 mod listener;
 mod models;
-mod pages;
 mod payload;
 mod proxy;
-mod refusal;
 mod relay;
 mod replica;
-mod reply;
 mod server;
 mod service;
 mod table;
 
-pub use link::run;
+pub use endpoints::metric_reference;
+pub use leader_link::run;
 pub use listener::Listener;
-pub use pages::metric_reference;
 pub use server::{Gateway, Options};
 pub use table::hash_of_key;

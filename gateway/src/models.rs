@@ -12,7 +12,7 @@ use hyper::{Request, Response};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::refusal::{Refusal, json};
+use crate::error::{Refusal, json};
 use crate::replica::{Replica, lock};
 use crate::service::Service;
 use crate::table::{Caller, Table};

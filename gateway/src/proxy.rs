@@ -15,9 +15,9 @@ use hyper::{Request, Response, StatusCode, Uri, Version};
 use hyper_util::rt::TokioIo;
 
 use crate::affinity;
-use crate::door::Answer;
+use crate::error::Refusal;
+use crate::handler::Answer;
 use crate::payload::Payload;
-use crate::refusal::Refusal;
 use crate::relay::Relayed;
 use crate::service::Visit;
 

@@ -10,8 +10,8 @@ use hyper::header::{HeaderMap, HeaderName};
 use hyper::http::response::Parts;
 use tokio::time::Sleep;
 
+use crate::inspector::{self, Reply};
 use crate::proxy::SILENCE;
-use crate::reply::{self, Reply};
 use crate::service::Visit;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -88,10 +88,11 @@ impl Relayed {
         };
         if !std::mem::replace(&mut self.has_data, true) {
             self.visit.first_byte();
-            self.visit.remember(reply::mcp_session(data).into_iter());
+            self.visit
+                .remember(inspector::mcp_session(data).into_iter());
         }
         if self.may_create && reply.may_have_id() {
-            self.visit.remember(reply::ids(data));
+            self.visit.remember(inspector::ids(data));
         }
         if reply.take(data) {
             self.visit.respond(self.is_stream);

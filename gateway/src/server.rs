@@ -17,10 +17,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::door::ALL_BODIES_BYTES;
+use crate::endpoints;
+use crate::error::Refusal;
+use crate::handler::ALL_BODIES_BYTES;
 use crate::listener::Listener;
-use crate::pages;
-use crate::refusal::Refusal;
 use crate::replica::lock;
 use crate::service::micros;
 use crate::table::{Caller, Table};
@@ -75,7 +75,7 @@ impl Gateway {
         let table = Arc::default();
         Arc::new(Self {
             options,
-            pages: pages::router(Arc::clone(&table)),
+            pages: endpoints::router(Arc::clone(&table)),
             table,
             bodies: Arc::new(Semaphore::new(ALL_BODIES_BYTES)),
             urgent: Arc::default(),

@@ -15,7 +15,7 @@ use berth_types::{AccessKey, ServiceName};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::Notify;
 
-use crate::refusal::Refusal;
+use crate::error::Refusal;
 use crate::replica::{Connection, Replica, lock};
 
 /// Queued requests let time pass for the balancer so often.

@@ -10,7 +10,7 @@ use hyper::StatusCode;
 use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 
-use crate::refusal::Refusal;
+use crate::error::Refusal;
 use crate::replica::lock;
 use crate::service::Service;
 

@@ -1,7 +1,7 @@
 //! The job as its user writes and reads it, for every front end. PURE: files come in through [`Files`]; variables and the
 //! clock through [`jobfile::Submitter`].
 //!
-//! Owns: job files ([`jobfile`]), [`launchers`], the [`site`] file, times as people write them ([`moment`]), and what scripts see of specs and
+//! Owns: job files ([`jobfile`]), [`launchers`], the [`site`] file, times as people write them ([`timestamp`]), and what scripts see of specs and
 //! jobs ([`json`], [`yaml`]).
 //! Must not know: the wire, masters, terminals, or which front end asks.
 //!
@@ -11,9 +11,9 @@ mod files;
 pub mod jobfile;
 pub mod json;
 pub mod launchers;
-pub mod moment;
 pub mod site;
 pub mod summary;
+pub mod timestamp;
 pub mod usage;
 pub mod yaml;
 

@@ -1,6 +1,6 @@
 //! What a job has used over its attempts, and what a better request would have been.
 
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{HostUsage, JobView, MILLI, Outcome, PastAttempt, Resources, Usage};
 
 /// A shorter run is mostly its start.

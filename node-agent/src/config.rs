@@ -19,7 +19,7 @@ use berth_accounts::Rules;
 use berth_config::{Document, Section};
 use berth_proto::channel;
 use berth_types::Counts;
-use berth_types::counted::{BANDWIDTH, SCRATCH};
+use berth_types::custom_resources::{BANDWIDTH, SCRATCH};
 use berth_types::{Admission, Fault, GpuInfo, MILLI, NodeSpec};
 
 use crate::layout::Layout;

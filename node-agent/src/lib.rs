@@ -16,7 +16,6 @@
 //! | `checkpoint`, `cache` | checkpoints and their copies; uploads, images and datasets |
 //! | `gpu`, `health`, `doctor`, `metrics` | what the node knows of itself |
 
-mod acting;
 mod attach;
 mod blocking;
 mod cache;
@@ -26,9 +25,10 @@ pub mod clock;
 pub mod config;
 pub mod daemon;
 pub mod doctor;
-pub mod entry;
+pub mod exec_setup;
 pub mod gpu;
 mod health;
+mod impersonate;
 pub mod inherited;
 pub mod keeper;
 mod launch;

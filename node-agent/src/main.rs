@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use berth_agent::config::{Config, Host};
-use berth_agent::entry;
+use berth_agent::exec_setup;
 use berth_agent::gpu::location::Location;
 use berth_agent::gpu::probe;
 use berth_agent::keeper::confinement::Groups;
@@ -95,7 +95,7 @@ enum Command {
         command: Vec<String>,
     },
     /// Become a batch script with its login environment, limits and input; started by the keeper.
-    Script(entry::script::Options),
+    Script(exec_setup::script::Options),
     /// Measure what an account adds to the start of a process; started by `berth bench run`.
     StartCost {
         /// The account.
@@ -164,18 +164,19 @@ fn run(arguments: Arguments) -> Result<ExitCode> {
             }
         },
         Some(Command::Enter { command }) => {
-            let Err(error) = entry::relay::run(&command);
+            let Err(error) = exec_setup::trampoline::run(&command);
             say(&format!("berth: {error}"));
             return Ok(ExitCode::from(NOT_RUN));
         }
         Some(Command::Script(options)) => {
-            let Err(error) = entry::script::run(&options);
+            let Err(error) = exec_setup::script::run(&options);
             say(&format!("berth: {error}"));
             return Ok(ExitCode::from(NOT_RUN));
         }
-        Some(Command::StartCost { account }) => {
-            serde_json::to_writer(std::io::stdout(), &entry::cost::measure(&account)?)?
-        }
+        Some(Command::StartCost { account }) => serde_json::to_writer(
+            std::io::stdout(),
+            &exec_setup::start_cost::measure(&account)?,
+        )?,
         Some(Command::Shutdown {
             config,
             timeout,

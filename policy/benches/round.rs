@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_baselines::by_name;
-use berth_planner::insight::{Configuration, Insight, Insights, Record, Speed};
+use berth_planner::estimate::{Configuration, Insight, Insights, Record, Speed};
 use berth_planner::policy::{Policy, View};
 use berth_planner::{PlanLimits, decide};
 use berth_policy::guard::{Both, Guard};

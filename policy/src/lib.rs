@@ -17,7 +17,6 @@
 
 pub mod autoscale;
 pub mod changes;
-mod clearing;
 pub mod duration;
 pub mod fifo;
 pub mod fleet;
@@ -25,13 +24,14 @@ pub mod flow;
 pub mod guard;
 pub mod history;
 pub mod learned;
-mod notes;
+mod learned_state;
 pub mod options;
 pub mod packing;
 pub mod preempt;
 pub mod price;
 pub mod priority;
 pub mod priors;
+mod scratch_capacity;
 
 pub use autoscale::Autoscale;
 pub use fifo::Fifo;

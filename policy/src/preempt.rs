@@ -15,8 +15,8 @@ use berth_planner::policy::{Action, Backfill, ByPriority, Proposal, ProposedBund
 use berth_planner::{Job, Preemptions};
 use berth_types::{JobId, MILLI};
 
-use crate::clearing::{Claimant, Clearing, Scratch};
 use crate::duration;
+use crate::scratch_capacity::{Claimant, Clearing, Scratch};
 
 /// Most starts proposed with places of their own in one round: as many as a plan starts.
 pub(crate) const MAX_PLACED: usize = 512;

@@ -20,10 +20,10 @@ use berth_planner::policy::{Backfill, ByPriority, Proposal, ProposedBundle, Rest
 use berth_planner::{Ground, Job, Preemptions};
 use berth_types::{MILLI, NodeId};
 
-use crate::clearing::{Claimant, Clearing, Scratch};
 use crate::duration;
 use crate::preempt::{MAX_PLACED, bundle};
 use crate::price;
+use crate::scratch_capacity::{Claimant, Clearing, Scratch};
 
 /// Whom a start of higher priority evicts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

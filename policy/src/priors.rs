@@ -14,13 +14,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use berth_planner::Job;
 use berth_planner::Notes;
+use berth_planner::estimate::{Change, Configuration, Insight, Record, Speed};
 use berth_planner::goodput::{GpuSpeedModel, GradientNoise, Observation, SpeedModel, fit};
-use berth_planner::insight::{Change, Configuration, Insight, Record, Speed};
 use berth_planner::policy::{Note, View};
 use berth_types::{JobId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::{history, notes};
+use crate::{history, learned_state};
 
 /// The subject of its notes.
 const SPEEDS: &str = "speeds";
@@ -337,14 +337,19 @@ impl Priors {
     /// Adds the families that have changed.
     pub(crate) fn note(&mut self, news: &mut Vec<Note>) {
         // They are far larger than other notes.
-        let names = std::iter::from_fn(|| self.unwritten.pop_first()).take(notes::AT_ONCE / 16);
-        news.extend(
-            names.filter_map(|name| Some(notes::write(SPEEDS, &name, self.families.get(&name)?))),
-        );
+        let names =
+            std::iter::from_fn(|| self.unwritten.pop_first()).take(learned_state::AT_ONCE / 16);
+        news.extend(names.filter_map(|name| {
+            Some(learned_state::write(
+                SPEEDS,
+                &name,
+                self.families.get(&name)?,
+            ))
+        }));
     }
 
     pub(crate) fn recall(&mut self, known: &Notes) {
-        for (name, family) in notes::read::<Family>(known, SPEEDS) {
+        for (name, family) in learned_state::read::<Family>(known, SPEEDS) {
             self.version += 1;
             self.met = self.met.max(family.met);
             self.families.insert(

@@ -1,6 +1,6 @@
 //! Chunks of uploads: their bounds, and the index that lists them.
 
-use berth_types::supply::hex;
+use berth_types::job_inputs::hex;
 
 /// Most bytes of chunks in one request.
 pub const MAX_PUT_BYTES: usize = 4 << 20;

@@ -11,9 +11,9 @@
 pub mod channel;
 pub mod chunk;
 pub mod convert;
+pub mod env_vars;
 pub mod page;
 pub mod rpc;
-pub mod run;
 pub mod status;
 pub mod step;
 

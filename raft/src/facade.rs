@@ -10,11 +10,11 @@ use raft::{ProgressState, RawNode, SnapshotStatus, StateRole};
 
 use crate::backoff::Backoff;
 use crate::election::Election;
-use crate::intake::{Admission, Situation, judge};
 use crate::pipeline::{Draft, InFlight};
 use crate::resend::ResendFilter;
 use crate::status::Role;
 use crate::tail::Tail;
+use crate::validate::{Admission, Situation, judge};
 use crate::{
     Config, HardState, Membership, Message, PeerId, ProposeError, RaftError, Recovered, Snapshot,
     eraft,

@@ -19,7 +19,6 @@ mod election;
 mod eraft;
 mod error;
 mod facade;
-mod intake;
 mod log;
 mod member_change;
 mod membership;
@@ -31,6 +30,7 @@ mod recovered;
 mod resend;
 mod status;
 mod tail;
+mod validate;
 
 pub use config::Config;
 pub use error::{ProposeError, RaftError};

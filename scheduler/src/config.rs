@@ -3,9 +3,9 @@
 //! `deploy/debian/scheduler.toml` shows every key with its default.
 
 mod health;
-mod messages;
-mod people;
+mod notifications;
 mod pools;
+mod users;
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -20,9 +20,9 @@ use berth_types::{Fault, MasterId, MasterInfo};
 use thiserror::Error;
 
 pub use crate::history::Retention;
-pub use messages::{Mail, Messages};
-pub use people::{People, SubmitHook};
+pub use notifications::{Mail, Messages};
 pub use pools::PoolSettings;
+pub use users::{People, SubmitHook};
 
 /// Policies that can be named.
 pub const POLICIES: &[&str] = &berth_baselines::NAMES;
@@ -271,8 +271,8 @@ fn read(top: &mut Section<'_>) -> Option<Config> {
         timeouts: read_timeouts(top.table("timeouts")),
         masters: read_masters(top.tables("masters"), tls),
         pools: pools::read(top.tables("pools")),
-        people: people::read(top),
-        messages: messages::read(top.table("messages")),
+        people: users::read(top),
+        messages: notifications::read(top.table("messages")),
         health: health::read(top.table("health")),
         history: Retention::read(top.table("history")),
         train_at: top

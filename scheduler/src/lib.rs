@@ -13,34 +13,34 @@
 //! Start reading at [`Master::start`], then `event_loop`, then `service`.
 
 mod audit;
+mod chunk_store;
 mod clock;
 pub mod config;
-mod depot;
+mod disk_space;
 mod event_loop;
 mod groups;
 mod history;
 mod history_gap;
-mod hook;
-mod imports;
+mod image_imports;
 mod inbox;
 mod master;
-mod messages;
 pub mod metrics;
+mod notifications;
 mod outage;
 mod peers;
 mod planning;
 mod provider;
 mod readers;
 pub mod restore;
-mod room;
 pub mod salvage;
 mod service;
 mod sessions;
 mod shared;
 mod snapshots;
 mod storage;
-mod stores;
+mod submit_hook;
 mod training;
+mod transfers;
 
 pub use config::{Config, ConfigError, LogFormat};
 pub use master::{Master, RunError, StartError};

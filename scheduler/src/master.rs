@@ -29,20 +29,20 @@ use tonic_health::server::HealthReporter;
 use tracing::{info, warn};
 
 use crate::audit::Audit;
+use crate::chunk_store::{self, Depot};
 use crate::clock::Clock;
 use crate::config::Config;
-use crate::depot::{self, Depot};
+use crate::disk_space::Room;
 use crate::event_loop::{self, End, EventLoop, Outlets};
 use crate::history;
 use crate::history_gap;
-use crate::imports;
+use crate::image_imports;
 use crate::inbox::{Inbox, Message, inbox};
 use crate::metrics;
 use crate::peers::{self, Peers};
 use crate::planning::Planning;
 use crate::provider::Provider;
 use crate::readers::Readers;
-use crate::room::Room;
 use crate::service;
 use crate::sessions::Sessions;
 use crate::shared::{EVENT_BATCHES, Leader, Shared};
@@ -191,7 +191,7 @@ impl Master {
                 .await;
         }
         let routes = with_reflection(service::routes(&shared).add_service(health_service));
-        let routes = service::guard::guarded(routes, &shared, audit);
+        let routes = service::auth::guarded(routes, &shared, audit);
         tokio::spawn(look_after(shared.clone(), config.clone()));
         if let Some(acceptor) = &acceptor {
             tokio::spawn(tend(Arc::downgrade(acceptor)));
@@ -432,7 +432,7 @@ fn share(
             .people
             .submit_hook
             .clone()
-            .map(crate::hook::Hook::new),
+            .map(crate::submit_hook::Hook::new),
         groups: crate::groups::Groups::new(config.people.sends_accounts.clone()),
         has_caught_up: Arc::default(),
         depot: Arc::new(Depot::new(config)),
@@ -467,9 +467,9 @@ async fn look_after(shared: Shared, config: Config) {
     let mut leader = shared.leader.clone();
     tokio::select! {
         _ = leader.wait_for(|_| false) => {}
-        () = imports::run(&shared) => {}
-        () = crate::messages::run(&shared) => {}
-        () = depot::tend(&shared) => {}
+        () = image_imports::run(&shared) => {}
+        () = crate::notifications::run(&shared) => {}
+        () = chunk_store::tend(&shared) => {}
         () = crate::training::every_day(&shared, config.train_at, &config.policy) => {}
     }
 }

@@ -7,7 +7,7 @@ use berth_api::Request;
 use berth_types::{ApiError, ErrorKind, MasterId};
 
 use crate::config::Config;
-use crate::room::Room;
+use crate::disk_space::Room;
 use crate::shared::Shared;
 
 /// What this master has that the log may not know.

@@ -7,10 +7,10 @@
 //! message only once its loss is reported, as [`Input::PeerUnreachable`].
 //!
 //! Where masters listen is in the log. A master whose log lags behind a change of members does not know the new leader, and
-//! would never catch up if it could not answer it: so each says with its messages where it listens, and [`heard`] keeps that
+//! would never catch up if it could not answer it: so each says with its messages where it listens, and [`announced`] keeps that
 //! for those whom the log does not have.
 
-mod heard;
+mod announced;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use tonic::transport::Channel;
 use tracing::{debug, info, warn};
 
 use crate::inbox::{Inbox, Message};
-use heard::Heard;
+use announced::Heard;
 
 /// Messages that may wait for one master; a few pipelined appends and what clients of this master ask meanwhile.
 const QUEUE: usize = 16_384;

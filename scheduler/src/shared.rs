@@ -11,13 +11,13 @@ use berth_tls::{Acceptor, Dialler, Leaf, SealingKeys, TlsError};
 use berth_types::{ApiError, ErrorKind, Event, MasterId, MasterInfo};
 use tokio::sync::{broadcast, watch};
 
+use crate::chunk_store::Depot;
 use crate::config::People;
-use crate::depot::Depot;
 use crate::inbox::{Inbox, Reply};
 use crate::readers::Readers;
 use crate::service::access;
 use crate::sessions::Sessions;
-use crate::stores::Stores;
+use crate::transfers::Stores;
 
 /// Batches of events that a slow watcher may lag behind before it has to read pages again.
 pub(crate) const EVENT_BATCHES: usize = 1_024;
@@ -63,7 +63,7 @@ pub(crate) struct Shared {
     pub(crate) data_dir: Arc<std::path::Path>,
     pub(crate) people: Arc<People>,
     pub(crate) messages: Arc<crate::config::Messages>,
-    pub(crate) hook: Option<Arc<crate::hook::Hook>>,
+    pub(crate) hook: Option<Arc<crate::submit_hook::Hook>>,
     pub(crate) groups: Arc<crate::groups::Groups>,
     /// A leader has answered since this master started.
     pub(crate) has_caught_up: Arc<AtomicBool>,

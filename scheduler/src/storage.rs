@@ -9,8 +9,8 @@ use berth_raft_store::LogStore;
 use berth_replica::Input;
 use tracing::error;
 
+use crate::disk_space::Room;
 use crate::inbox::{Inbox, Message};
-use crate::room::Room;
 
 /// While the disk is nearly full, it is looked at this often.
 const LOOK_EVERY: Duration = Duration::from_millis(250);

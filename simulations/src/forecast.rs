@@ -8,7 +8,7 @@ use std::sync::Arc;
 use berth_policy::Fifo;
 use berth_state::health::forecast::model::{CLUES, FITTED, Weights};
 use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources, TimeClass};
-use berth_world::twin::{
+use berth_world::workload_sim::{
     self, Cluster, End, Faults, NodeFaults, Outcome, Overhead, Progress, Readings, Rigid, Score,
     Setting, Trace, TraceJob, Truth, readings,
 };
@@ -224,7 +224,11 @@ fn play(
         tell(progress.now_ms / DAY_MS);
         ControlFlow::Continue(())
     };
-    Ok(twin::run(&setting, &mut Fifo::default(), &mut watch)?)
+    Ok(workload_sim::run(
+        &setting,
+        &mut Fifo::default(),
+        &mut watch,
+    )?)
 }
 
 fn cluster(nodes: u64) -> Cluster {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use berth_types::MILLI;
-use berth_world::twin::generate::{Published, Recipe, generate_watched};
+use berth_world::workload_sim::generate::{Published, Recipe, generate_watched};
 use clap::{Args, ValueEnum};
 
 use crate::load::berth_csv;

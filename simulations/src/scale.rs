@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
+use berth_scaling::fluid_model::Outcome;
+use berth_scaling::fluid_model::compare::{SCALERS, outcome};
+use berth_scaling::fluid_model::load::{Load, spread};
 use berth_scaling::network::Network;
-use berth_scaling::twin::Outcome;
-use berth_scaling::twin::compare::{SCALERS, outcome};
-use berth_scaling::twin::load::{Load, spread};
 use berth_scaling::{DAY, MINUTE};
 use berth_serving::scalers::{self, Demand, Workload};
 use clap::Args;

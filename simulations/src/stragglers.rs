@@ -4,7 +4,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::process::ExitCode;
 
-use berth_replica::pace::Thresholds;
+use berth_replica::stragglers::Thresholds;
 use berth_world::training::{Score, Trials, Worth, trial};
 use clap::Args;
 use comfy_table::Table;

@@ -3,13 +3,13 @@
 use berth_client::{Client, Error};
 use berth_slurm::commands::{SACCTMGR, SREPORT, SSHARE};
 use berth_slurm::show::sreport::Report;
-use berth_slurm::show::{accounts, sshare};
+use berth_slurm::show::{sacctmgr, sshare};
 use berth_types::{Isolation, SiteConfig};
 use nix::unistd::{Group, User};
 use tokio::time::timeout;
 
 use super::host::Host;
-use super::{Done, look, print, read};
+use super::{Done, print, query, read};
 
 /// How often a change is tried while other admins change the configuration.
 const TRIES: usize = 20;
@@ -74,14 +74,14 @@ async fn with_group_members(host: &Host, words: &[String]) -> Done<SiteConfig> {
 
 pub(super) async fn sacctmgr(host: &Host, words: &[String]) -> Done {
     let (options, rest) = read(&SACCTMGR, words)?;
-    let query = accounts::Query::of(&rest, &options)?;
+    let query = sacctmgr::Query::of(&rest, &options)?;
     let config = with_group_members(host, &rest).await?;
     print(&query.text(&config, &options, &host.context.user())?).map(|()| 0)
 }
 
 pub(super) async fn sshare(host: &Host, words: &[String]) -> Done {
     let (options, _) = read(&SSHARE, words)?;
-    look::helped(&options, sshare::FIELDS)?;
+    query::helped(&options, sshare::FIELDS)?;
     let config = with_group_members(host, &[options.list("users").join(",")]).await?;
     if config.teams.is_empty() {
         let queues = host.patient(host.any_client()?).queues().await?;

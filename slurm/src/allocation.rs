@@ -9,9 +9,9 @@ use berth_proto::v1::change_job_request::{Change, Finish};
 use berth_slurm::environment::Env;
 use berth_slurm::job::Asked;
 use berth_slurm::options::Options;
-use berth_slurm::{Refusal, ignored, refusals};
-use berth_types::allotment::{self, Component, are_made_up};
-use berth_types::counted::SCRATCH;
+use berth_slurm::{Refusal, error_messages, warnings};
+use berth_types::custom_resources::SCRATCH;
+use berth_types::slurm_env::{self, Component, are_made_up};
 use berth_types::{
     After, AttemptPhase, Epoch, JobId, JobView, StepExit, TaskPhase, Workflow, WorkflowJob,
 };
@@ -141,10 +141,10 @@ pub(super) async fn submit(
     };
     let id = accepted?.jobs[0];
     // The job is accepted, whatever becomes of this call.
-    if ignored::may_round_gpus(&workflow.jobs[0].spec)
+    if warnings::may_round_gpus(&workflow.jobs[0].spec)
         && let Ok(job) = client.job(id).await
     {
-        asked.caveats.extend(ignored::of_gpus(&job.spec));
+        asked.caveats.extend(warnings::of_gpus(&job.spec));
     }
     Ok((id, asked.caveats))
 }
@@ -153,10 +153,10 @@ pub(super) async fn submit(
 pub(super) fn refusal(error: Error, start: &str, options: &Options) -> Refusal {
     let (words, partition) = match &error {
         Error::Api(error) => (
-            refusals::of_submission(error),
-            refusals::of_partition(error),
+            error_messages::of_submission(error),
+            error_messages::of_partition(error),
         ),
-        _ => (refusals::UNREACHABLE, None),
+        _ => (error_messages::UNREACHABLE, None),
     };
     let reason = partition.unwrap_or_default() + &described(&error.into());
     match options.has("test-only") {
@@ -285,7 +285,7 @@ impl Allocation {
     }
 
     pub(super) fn variables(&self) -> Env {
-        let mut all = allotment::variables(self.job.id, &self.job.spec, &self.components);
+        let mut all = slurm_env::variables(self.job.id, &self.job.spec, &self.components);
         // The older names, which Slurm gives the callers of `salloc` and `srun` for each component.
         for component in self.components.iter().filter(|_| self.components.len() > 1) {
             let index = component.index;

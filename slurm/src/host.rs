@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
 use berth_client::Client;
-use berth_proto::run::{NODE_MASTERS, NODE_TLS_DIR};
+use berth_proto::env_vars::{NODE_MASTERS, NODE_TLS_DIR};
 use berth_slurm::environment::Env;
 use berth_slurm::job::Caller;
 use berth_slurm::options::Options;

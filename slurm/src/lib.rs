@@ -8,10 +8,10 @@ mod allocation;
 mod args;
 mod host;
 mod import;
-mod limits;
-mod look;
 mod nodes;
+mod query;
 mod relay;
+mod rlimits;
 mod salloc;
 mod sbatch;
 mod scancel;
@@ -26,7 +26,7 @@ use std::io::Write;
 use berth_frontend::{console, context, failure, pmi, pmix, show, step, submitter, upload};
 use berth_slurm::options::{Options, Table};
 use berth_slurm::{Refusal, VERSION, commands};
-use berth_types::script::TASKS_COMMAND;
+use berth_types::slurm_job::TASKS_COMMAND;
 use futures_util::future::LocalBoxFuture;
 
 use crate::console::printable_lines;
@@ -139,11 +139,11 @@ fn carry_out<'a>(host: &'a Host, words: &'a [String]) -> LocalBoxFuture<'a, Done
         "srun" => boxed(|| srun::run(host, words)),
         "scancel" => boxed(|| scancel::run(host, words)),
         "scontrol" => boxed(|| scontrol::run(host, words)),
-        "squeue" => boxed(|| look::squeue(host, words)),
-        "sinfo" => boxed(|| look::sinfo(host, words)),
-        "sacct" => boxed(|| look::sacct(host, words)),
-        "sstat" => boxed(|| look::sstat(host, words)),
-        "sprio" => boxed(|| look::sprio(host, words)),
+        "squeue" => boxed(|| query::squeue(host, words)),
+        "sinfo" => boxed(|| query::sinfo(host, words)),
+        "sacct" => boxed(|| query::sacct(host, words)),
+        "sstat" => boxed(|| query::sstat(host, words)),
+        "sprio" => boxed(|| query::sprio(host, words)),
         "sshare" => boxed(|| accounting::sshare(host, words)),
         "sreport" => boxed(|| accounting::sreport(host, words)),
         "sacctmgr" => boxed(|| accounting::sacctmgr(host, words)),

@@ -11,8 +11,8 @@ use berth_slurm::options::Options;
 use berth_slurm::step::{self, Facts, Output, Part, Seat, Task};
 use berth_slurm::{Refusal, job, values};
 use berth_step::engine::{OnFailure, Spec};
-use berth_types::pattern::Placeholders;
-use berth_types::script::TASKS_COMMAND;
+use berth_types::output_pattern::Placeholders;
+use berth_types::slurm_job::TASKS_COMMAND;
 use berth_types::{MILLI, StepExit, StepRecord};
 
 use super::allocation::Allocation;
@@ -386,7 +386,7 @@ impl<'a> Step<'a> {
             env,
             work_dir: self.directory.clone(),
             umask: self.umask,
-            limits: super::limits::own()
+            limits: super::rlimits::own()
                 .filter(|_| !self.options.has("propagate"))
                 .collect(),
             mpi: text("mpi").chars().take(4).collect(),

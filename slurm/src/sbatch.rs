@@ -14,8 +14,8 @@ use berth_slurm::job::{self, Asked};
 use berth_slurm::options::Options;
 use berth_slurm::show::rows::Row;
 use berth_slurm::{Refusal, script};
-use berth_types::allotment::CLUSTER_NAME;
-use berth_types::script::MAX_PARCEL_BYTES;
+use berth_types::slurm_env::CLUSTER_NAME;
+use berth_types::slurm_job::MAX_PARCEL_BYTES;
 use berth_types::{After, HeldFor, JobFilter, JobId, JobSpec, Workflow, WorkflowJob};
 
 use super::host::Host;
@@ -275,11 +275,11 @@ fn exported(host: &Host, options: &Options) -> Done<Env> {
     }
     if environment::loads_login(options) {
         env.insert(
-            berth_types::script::LOGIN_VARIABLE.to_owned(),
+            berth_types::slurm_job::LOGIN_VARIABLE.to_owned(),
             "1".to_owned(),
         );
     }
-    super::limits::propagate(options, &mut env)?;
+    super::rlimits::propagate(options, &mut env)?;
     env.extend(environment::for_steps(options));
     Ok(env)
 }

@@ -8,12 +8,12 @@ use berth_slurm::options::Options;
 use berth_slurm::show::rows::{Row, rows};
 use berth_slurm::show::select::Selection;
 use berth_slurm::values::{self, Named};
-use berth_slurm::{Refusal, refusals};
-use berth_types::script::SCRIPT_STEP;
+use berth_slurm::{Refusal, error_messages};
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{ErrorKind, JobId, Recipients};
 
 use super::host::Host;
-use super::{Done, look, read, refuse};
+use super::{Done, query, read, refuse};
 
 const KILL: u8 = 9;
 /// So many calls are under way at a time.
@@ -27,7 +27,7 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
         .of_variables("SCANCEL_", names, &|name| host.variable(name))
         .then(&said);
     let options = &super::nodes::in_filter(host, options, "nodelist").await?;
-    host.warn(&berth_slurm::ignored::of_options(options));
+    host.warn(&berth_slurm::warnings::of_options(options));
     let signal = options
         .get("signal")
         .map(|name| {
@@ -80,8 +80,10 @@ pub(super) async fn run(host: &Host, words: &[String]) -> Done {
             let is_gone = error.kind == ErrorKind::NotFound || error.reason == "JOB_FINISHED";
             let is_expected = is_gone && (signal.is_none() || !is_by_id || options.has("quiet"));
             if !is_expected || options.has("verbose") {
-                let why = refusals::of_change(&error)
-                    .replace(refusals::OVER, "Job/step already completing or completed");
+                let why = error_messages::of_change(&error).replace(
+                    error_messages::OVER,
+                    "Job/step already completing or completed",
+                );
                 host.error(&format!("Kill job error on job id {}: {why}", named.job));
             }
             code |= u8::from(!is_expected);
@@ -98,11 +100,11 @@ async fn filtered(
     only_running: bool,
 ) -> Done<(Vec<Named>, u8)> {
     let detail = if selection.named.is_empty() {
-        look::Detail::Settings
+        query::Detail::Settings
     } else {
-        look::Detail::Steps
+        query::Detail::Steps
     };
-    let jobs = look::jobs(host, selection, None, detail).await?;
+    let jobs = query::jobs(host, selection, None, detail).await?;
     let mut rows = live_rows(&jobs, selection, &host.site(options, &jobs), only_running);
     rows.retain(|row| row.account_state() != "CANCELLED");
     let (mut targets, mut code) = (Vec::new(), 0);
@@ -120,7 +122,7 @@ async fn filtered(
         {
             host.error(&format!(
                 "Kill job error on job id {named}: {}",
-                refusals::UNKNOWN
+                error_messages::UNKNOWN
             ));
             code = 1;
         }
@@ -204,7 +206,7 @@ pub(super) async fn jobs_of(
         true => Err(berth_types::ApiError::new(
             ErrorKind::NotFound,
             "JOB_NOT_FOUND",
-            refusals::UNKNOWN,
+            error_messages::UNKNOWN,
             "",
         )
         .into()),
@@ -219,7 +221,7 @@ pub(super) async fn selected(
     options: &Options,
     only_running: bool,
 ) -> Done<Vec<Named>> {
-    let jobs = look::jobs(host, selection, None, look::Detail::Settings).await?;
+    let jobs = query::jobs(host, selection, None, query::Detail::Settings).await?;
     let rows = live_rows(&jobs, selection, &host.site(options, &jobs), only_running);
     Ok(rows.iter().map(target).collect())
 }
@@ -322,7 +324,7 @@ async fn act(
         return Err(berth_types::ApiError::new(
             ErrorKind::FailedPrecondition,
             "JOB_FINISHED",
-            refusals::OVER,
+            error_messages::OVER,
             "",
         )
         .into());

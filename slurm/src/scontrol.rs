@@ -14,12 +14,12 @@ use berth_slurm::show::rows::{Row, rows};
 use berth_slurm::show::select::Selection;
 use berth_slurm::show::squeue::MIN_JOB_AGE_MS;
 use berth_slurm::show::{json, scontrol};
-use berth_slurm::{Refusal, VERSION, refusals, script, values};
-use berth_types::script::SCRIPT_FILE;
+use berth_slurm::{Refusal, VERSION, error_messages, script, values};
+use berth_types::slurm_job::SCRIPT_FILE;
 use berth_types::{ErrorKind, JobState, hostlist};
 
 use super::host::Host;
-use super::{Done, Stop, look, print, read, refuse};
+use super::{Done, Stop, print, query, read, refuse};
 use crate::failure::Failure;
 use crate::show::time::now_ms;
 
@@ -104,7 +104,7 @@ async fn wait_job(host: &Host, words: &[String]) -> Done {
     let named = words
         .first()
         .and_then(|id| values::Named::of(id))
-        .ok_or_else(|| Refusal::new(refusals::UNKNOWN))?;
+        .ok_or_else(|| Refusal::new(error_messages::UNKNOWN))?;
     let id = super::scancel::own_id(host, &named);
     let client = host.client_in(id)?;
     loop {
@@ -119,7 +119,7 @@ async fn wait_job(host: &Host, words: &[String]) -> Done {
 }
 
 async fn completing(host: &Host) -> Done {
-    let jobs = look::jobs(host, &Selection::default(), None, look::Detail::Outline).await?;
+    let jobs = query::jobs(host, &Selection::default(), None, query::Detail::Outline).await?;
     for row in rows(&jobs, false)
         .iter()
         .filter(|row| row.state() == "COMPLETING")
@@ -244,7 +244,7 @@ async fn show(host: &Host, words: &[String], options: &Options) -> Done<String> 
         return Err(Refusal::bare(format!("invalid entity:{entity} for keyword:show ")).into());
     }
     let (cluster, mut names) = (
-        look::cluster(host).await?,
+        query::cluster(host).await?,
         values::nodes(&named).ok_or_else(|| Refusal::new(format!("Invalid hostlist: {named}")))?,
     );
     if options.has("verbose") && !options.has("json") {
@@ -289,14 +289,19 @@ fn hosts(host: &Host, entity: &str, named: &str) -> Done<String> {
 }
 
 async fn jobs(host: &Host, named: &str, steps: bool, options: &Options) -> Done<String> {
-    let unknown = || Refusal::bare(format!("slurm_load_jobs error: {}", refusals::UNKNOWN));
+    let unknown = || {
+        Refusal::bare(format!(
+            "slurm_load_jobs error: {}",
+            error_messages::UNKNOWN
+        ))
+    };
     let selection =
         Selection::of(options, named, &host.site(options, &[])).map_err(|_| unknown())?;
-    let jobs = look::jobs(
+    let jobs = query::jobs(
         host,
         &selection,
         Some(now_ms() - MIN_JOB_AGE_MS),
-        look::Detail::Steps,
+        query::Detail::Steps,
     )
     .await?;
     let site = host.site(options, &jobs);

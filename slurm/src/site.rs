@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use berth_types::script::SLURM_COMMANDS;
+use berth_types::slurm_job::SLURM_COMMANDS;
 use serde_json::json;
 
 use crate::args::SlurmAction;

@@ -9,8 +9,8 @@ use berth_slurm::environment::{self, Env};
 use berth_slurm::options::Options;
 use berth_slurm::step::{self, Part, Wish};
 use berth_slurm::values::Named;
-use berth_slurm::{Refusal, ignored, job, values};
-use berth_types::{ErrorKind, HeldFor, Indices, JobId, JobView, StepExit, allotment};
+use berth_slurm::{Refusal, job, values, warnings};
+use berth_types::{ErrorKind, HeldFor, Indices, JobId, JobView, StepExit, slurm_env};
 
 use super::allocation::{self, Allocation};
 use super::host::Host;
@@ -150,7 +150,7 @@ async fn in_job(host: &Host, id: &str, said: &[Said]) -> Done<StepExit> {
         host.tell_options(std::slice::from_ref(options));
         // `mpirun` passes options of its own.
         if !options.has("external-launcher") {
-            host.warn(&ignored::of_step(options));
+            host.warn(&warnings::of_step(options));
         }
         *options = constrained(&client, &held, options).await?;
     }
@@ -264,7 +264,7 @@ async fn step(
     }
     let whole = parts[0]
         .options
-        .only(&format!("{SHARED} {}", ignored::OF_WHOLE_STEP));
+        .only(&format!("{SHARED} {}", warnings::OF_WHOLE_STEP));
     tell_parts(host, held, &parts);
     // Ranks follow the components, in whatever order those are named.
     if !is_shared {
@@ -273,7 +273,7 @@ async fn step(
         parts[0].options = parts[0].options.clone().then(&whole);
     }
     check_nodes(held, &parts)?;
-    allotment::narrow(
+    slurm_env::narrow(
         &mut env,
         held.job.id,
         &held.job.spec,
@@ -281,7 +281,7 @@ async fn step(
     );
     let options = parts[0].options.clone();
     let mut env = environment::exported(options.get("export").unwrap_or_default(), &env);
-    super::limits::propagate(&options, &mut env)?;
+    super::rlimits::propagate(&options, &mut env)?;
     let hook = |name| run_hook(name, &options, &said[0].1, &env);
     hook("prolog")?;
     let exit = Step::new(host, client, held, parts, env.clone())?
@@ -326,7 +326,7 @@ fn check_nodes(held: &Allocation, parts: &[Part]) -> Done<()> {
 fn tell_parts(host: &Host, held: &Allocation, parts: &[Part]) {
     let first = &parts[0].options;
     for part in parts {
-        host.warn(&ignored::of_component(first, &part.options));
+        host.warn(&warnings::of_component(first, &part.options));
         if !part.options.has("quiet") {
             host.warn(&part.warnings);
         }

@@ -5,7 +5,7 @@
 
 mod environment;
 mod mpi;
-mod program;
+mod process;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use super::host::Host;
 use super::{Done, refuse};
 use mpi::Mpi;
-use program::Program;
+use process::Program;
 
 /// Longest that recording a step's end holds up a job that is being stopped.
 const RECORDED_WITHIN: Duration = Duration::from_secs(2);
@@ -76,7 +76,7 @@ pub(super) async fn run(host: &Host) -> Done {
         return refuse("`srun` starts this, and tells it what to run");
     };
     let mut mpi = Mpi::start(host, &plan);
-    let mut programs = program::start_all(host, &plan, &mut mpi, &events);
+    let mut programs = process::start_all(host, &plan, &mut mpi, &events);
     let meter = usage::StepMeter::start(programs.values().map(|task| task.pid).collect());
     let input = pass_input(
         programs

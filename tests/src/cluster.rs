@@ -13,11 +13,11 @@ use berth_fake_nvml::Stage;
 use berth_fake_nvml::scenario::Scenario;
 use berth_proto::v1;
 
+use crate::binaries::Programs;
 use crate::client::Client;
 use crate::config::{AgentFile, MasterFile, Settings, configure};
 use crate::ports::{self, Ports};
 use crate::process::{self, Daemon};
-use crate::programs::Programs;
 use crate::proxy::{End, Network};
 use crate::scratch::Scratch;
 use crate::{procfs, wait};

@@ -1,7 +1,7 @@
 //! berth-tests: real processes on one host.
 //!
 //! Owns the harness that starts, kills, freezes and cuts off masters and agents ([`cluster`]), the failures that Berth
-//! must survive ([`scenario`], [`rounds`], [`kills`], [`power`]), and two programs: `nemesis` runs them and prints tables, `demo`
+//! must survive ([`scenario`], [`kill_rounds`], [`recovery`], [`power_cuts`]), and two programs: `nemesis` runs them and prints tables, `demo`
 //! trains a network while a leader and a node die.
 //!
 //! Must not know: anything inside a daemon. It uses what users use (programs, files, gRPC, `/proc`), so it can be wrong
@@ -9,27 +9,27 @@
 //!
 //! Start reading at [`cluster`], then at any file of [`scenario`].
 
+pub mod binaries;
 pub mod client;
 pub mod cluster;
 mod config;
-pub mod dice;
-pub mod figures;
-pub mod kills;
-pub mod launched;
+pub mod examples;
+pub mod kill_rounds;
+pub mod learned_order;
 pub mod ledger;
-pub mod lessons;
 pub mod network;
-pub mod paced;
 pub mod ports;
-pub mod power;
+pub mod power_cuts;
 pub mod process;
 pub mod procfs;
-pub mod programs;
 pub mod proxy;
-pub mod rounds;
+pub mod recovery;
+pub mod rng;
 pub mod scenario;
 pub mod scratch;
 pub mod spec;
+pub mod stats;
+pub mod stragglers;
 pub mod streams;
 pub mod throttling;
 

@@ -54,7 +54,7 @@ SUITES = (
             "deploy/debian/",
             "deploy/monitoring/",
             "deploy/systemd/",
-            "node-agent/src/entry/",
+            "node-agent/src/exec_setup/",
             "proto/accounts/",
             "tests/people/",
             "tests/systemd/",

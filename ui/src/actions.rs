@@ -10,7 +10,7 @@ use berth_types::{GroupSpec, JobSpec, MILLI, PolicyChange, PolicyMode, Resources
 use serde_json::{Value, json};
 
 use super::Page;
-use super::door::Person;
+use super::auth::Person;
 use super::reply::{Asked, Refusal, job_id};
 
 /// Of a what-if's answer: those that change most.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::door::lock;
+use super::auth::lock;
 use super::reply::{Packed, Refusal};
 
 /// An answer is good for at least so long, and so long while the cluster has no event.

@@ -6,13 +6,13 @@
 
 mod actions;
 mod args;
+mod assets;
+mod auth;
 mod cache;
-mod door;
-mod files;
 mod history;
 mod logs;
 mod nodes;
-mod reads;
+mod queries;
 mod reply;
 mod shell;
 mod tiles;
@@ -36,7 +36,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, Semaphore};
 
 pub use self::args::Ui;
-use self::door::Door;
+use self::auth::Door;
 use self::reply::{Asked, Refusal};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
@@ -72,9 +72,9 @@ async fn answer(page: &Arc<Page>, peer: SocketAddr, request: Request) -> Result<
         return Ok(Redirect::temporary(&format!("{whole}/")).into_response());
     };
     let Some(call) = path.strip_prefix("api/") else {
-        return files::answer(path, &head.headers);
+        return assets::answer(path, &head.headers);
     };
-    door::check_origin(&head.headers)?;
+    auth::check_origin(&head.headers)?;
     let words = Vec::from_iter(call.split('/'));
     if head.method == Method::POST && words == ["session"] {
         let key = page.door.open(&Asked::of_body(body).await?, peer)?;
@@ -93,7 +93,7 @@ async fn answer(page: &Arc<Page>, peer: SocketAddr, request: Request) -> Result<
                 _ => (person.name.clone(), head.uri.to_string()),
             };
             let events = tiles::fresh(page).await?.last.next_event;
-            let read = reads::answer(page, &person, &words, &asked);
+            let read = queries::answer(page, &person, &words, &asked);
             page.cache.get(key, events, read).await?
         }
         (Method::POST, ["jobs", id, "shell"]) => {

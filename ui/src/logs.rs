@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::door::{Person, lock};
+use super::auth::{Person, lock};
 use super::reply::{Asked, Refusal, events, job_id};
 
 /// Read from the end of all files together: to show, and to search.

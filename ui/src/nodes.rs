@@ -7,7 +7,7 @@ use berth_types::NodeView;
 use serde_json::Value;
 
 use super::Page;
-use super::reads::JSON;
+use super::queries::JSON;
 use super::reply::{Asked, Refusal};
 use crate::show::node;
 

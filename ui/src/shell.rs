@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Page;
-use super::door::{Person, lock};
+use super::auth::{Person, lock};
 use super::reply::{Asked, Refusal, events, job_id};
 
 /// Output that waits for a browser. A terminal can do without the older part of a flood.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use berth_client::tiles::Tiles;
+use berth_client::overview_cache::Tiles;
 use serde::Serialize;
 use tokio::sync::{MappedMutexGuard, MutexGuard};
 

@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use crate::steps::must_succeed;
-use crate::{house, tools};
+use crate::{layering, tools};
 
 /// Crates, and the program of each.
 const PROGRAMS: [(&str, &str); 3] = [
@@ -85,7 +85,7 @@ pub(crate) fn run(commit: &str, rounds: u32) -> anyhow::Result<()> {
     let hash = resolve(commit)?;
     let theirs = build_commit(&hash, &target)?;
     let ours = target.join("against/working-tree");
-    build(&house::root(), &target, &[], &ours)?;
+    build(&layering::root(), &target, &[], &ours)?;
     let mut rows = Vec::new();
     for benchmark in &BENCHMARKS {
         let mut answers = [Vec::new(), Vec::new()];
@@ -118,7 +118,7 @@ fn resolve(commit: &str) -> anyhow::Result<String> {
     let output = Command::new("git")
         .args(["rev-parse", "--verify", "--quiet", "--end-of-options"])
         .arg(format!("{commit}^{{commit}}"))
-        .current_dir(house::root())
+        .current_dir(layering::root())
         .output()
         .context("cannot start git")?;
     ensure!(
@@ -138,7 +138,7 @@ fn build_commit(hash: &str, target: &Path) -> anyhow::Result<PathBuf> {
     std::fs::create_dir_all(&source)?;
     let archive = home.join("source.tar");
     let mut pack = Command::new("git");
-    pack.current_dir(house::root());
+    pack.current_dir(layering::root());
     pack.args(["archive", hash, "--output"]).arg(&archive);
     must_succeed(pack)?;
     // With the present time, or cargo would take another commit's crates for fresh.

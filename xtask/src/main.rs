@@ -1,12 +1,12 @@
 //! Checks and chores of this repository. The Makefile calls them: `make check` the lints, and CI the others.
 //!
 //! Start at [`Task`]. Each check is one file with one entry point that returns the faults it found; [`steps`] runs
-//! them and prints. The table of crates that must stay PURE is [`house::PURE`].
+//! them and prints. The table of crates that must stay PURE is [`layering::PURE`].
 #![allow(clippy::print_stdout, clippy::print_stderr)] // a command line tool talks to its user
 
-mod arrows;
 mod bench_against;
-mod house;
+mod dependencies;
+mod layering;
 mod packages;
 mod steps;
 mod tidy;

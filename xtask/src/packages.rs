@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context, bail};
 
 use crate::steps::must_succeed;
-use crate::{house, tools};
+use crate::{layering, tools};
 
 /// Crates, and the program of each.
 const PROGRAMS: [(&str, &str); 5] = [
@@ -39,7 +39,7 @@ pub(crate) fn all() -> anyhow::Result<()> {
     let target = tools::target_dir()?;
     for package in PACKAGED {
         let mut command = Command::new(&deb);
-        command.current_dir(house::root());
+        command.current_dir(layering::root());
         command.args(["deb", "--no-build", "--locked"]);
         command.args(["--profile", PROFILE]).args(package);
         must_succeed(command)?;
@@ -69,7 +69,7 @@ pub(crate) fn wheel(programs: &Path, out: &Path) -> anyhow::Result<()> {
         .args(["-m", "pip", "wheel", "--quiet", "--no-deps"])
         .args(["--disable-pip-version-check", "--wheel-dir"])
         .arg(&scratch)
-        .arg(house::root().join("sdk/python"))
+        .arg(layering::root().join("sdk/python"))
         .env("BERTH_PROGRAMS", programs);
     must_succeed(build)?;
     let mut audit = Command::new(&python);
@@ -87,7 +87,7 @@ pub(crate) fn wheel(programs: &Path, out: &Path) -> anyhow::Result<()> {
 
 /// A Python with the tools, made once.
 fn environment() -> anyhow::Result<PathBuf> {
-    let home = house::root().join(".deps/wheel");
+    let home = layering::root().join(".deps/wheel");
     let python = home.join("bin/python");
     let stamp = home.join(WHEEL_TOOLS.join(","));
     if stamp.exists() {

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 
-use crate::{arrows, tidy, tools};
+use crate::{dependencies, tidy, tools};
 
 /// A named check. It returns its faults, one line each; none means it passed.
 pub(crate) struct Step {
@@ -24,7 +24,7 @@ pub(crate) const TIDY: Step = Step {
 };
 pub(crate) const ARROWS: Step = Step {
     name: "arrows",
-    check: arrows::check,
+    check: dependencies::check,
 };
 pub(crate) const DENY: Step = Step {
     name: "deny",
@@ -99,7 +99,7 @@ pub(crate) fn with_daemons(build: Build, binary: &str, args: &[String]) -> anyho
     };
     must_succeed(command)?;
     let mut run = Command::new(tools::target_dir()?.join(folder).join(binary));
-    run.current_dir(crate::house::root()).args(args);
+    run.current_dir(crate::layering::root()).args(args);
     // In the place of this program: whoever ends this one means that one, which then ends its cluster.
     Err(run.exec()).with_context(|| format!("cannot start {binary}"))
 }
@@ -111,7 +111,7 @@ fn fmt() -> anyhow::Result<Vec<String>> {
         .args(["fmt", "--all", "--check", "--", "--color", "never"])
         .stderr(Stdio::inherit());
     let output = command.output().context("cannot start cargo fmt")?;
-    let root = crate::house::root();
+    let root = crate::layering::root();
     let text = String::from_utf8_lossy(&output.stdout);
     let mut faults: Vec<String> = text
         .lines()
@@ -157,7 +157,7 @@ fn docs() -> anyhow::Result<Vec<String>> {
 fn deny() -> anyhow::Result<Vec<String>> {
     let program = tools::DENY.ensure()?;
     let mut command = Command::new(program);
-    command.current_dir(crate::house::root());
+    command.current_dir(crate::layering::root());
     command.args([
         "--log-level",
         "error",

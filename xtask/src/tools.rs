@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail};
 
-use crate::house::root;
+use crate::layering::root;
 
 /// A program that cargo can install.
 pub(crate) struct Tool {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_job::moment::{self, Nearest};
+use berth_job::timestamp::{self, Nearest};
 use clap::{Args, Subcommand};
 
 use super::values::duration;
@@ -61,7 +61,7 @@ pub(super) fn start_ms(text: &str) -> Result<u64, String> {
     if text.trim() == "now" {
         return Ok(now_ms());
     }
-    let at = moment::read(
+    let at = timestamp::read(
         text,
         Duration::from_millis(now_ms()),
         Nearest::Next,

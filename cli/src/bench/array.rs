@@ -7,11 +7,11 @@ use berth_types::{ArraySpec, Indices, JobId, JobSpec, MILLI, StartRules, TaskRul
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::figures::{cpu_ms_each, cpu_text, millis};
 use super::latency::first_line;
 use super::load::trivial_job;
 use super::run::{Trivial, Work, own_cluster, throughput};
 use super::target::Target;
+use super::units::{cpu_ms_each, cpu_text, millis};
 use crate::args::BenchRun;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};

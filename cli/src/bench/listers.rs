@@ -9,9 +9,9 @@ use futures_util::future::try_join_all;
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::figures::millis;
 use super::load::{self, Load, Until, trivial_job};
 use super::submit::pick_master;
+use super::units::millis;
 use crate::args::BenchSubmit;
 use crate::context::Context;
 use crate::failure::Failure;

@@ -4,16 +4,16 @@
 //! named is brought up for the measurement, in a temporary directory, and taken down after it.
 
 mod array;
-mod figures;
 mod latency;
 mod listers;
 mod load;
 mod memory;
 mod run;
-mod start;
+mod start_overhead;
 mod submit;
 mod target;
 mod teams;
+mod units;
 
 use crate::args::{Bench, BenchWhat};
 use crate::context::Context;

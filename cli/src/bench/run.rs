@@ -9,11 +9,11 @@ use berth_types::{JobSpec, JobState};
 use hdrhistogram::Histogram;
 use serde_json::json;
 
-use super::figures::{cpu_ms_each, cpu_text, millis};
 use super::latency::submission;
 use super::load::{self, Load, Until, trivial_job};
 use super::submit::pick_master;
 use super::target::Target;
+use super::units::{cpu_ms_each, cpu_text, millis};
 use crate::args::BenchRun;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
@@ -79,7 +79,7 @@ pub(super) async fn measure(context: &Context, args: &BenchRun) -> Outcome {
     let bare_ms = cpu_ms_each(before.zip(bare()).map(|(a, b)| a + b), 2 * SPAWNS);
     let latency = submission(args, &target, &[])?;
     let mut view = view(args, &trivial, bare_ms, &latency);
-    super::start::add(&mut view, args, &target, latency.value_at_quantile(0.5))?;
+    super::start_overhead::add(&mut view, args, &target, latency.value_at_quantile(0.5))?;
     context.screen.print(&view)?;
     Ok(0)
 }

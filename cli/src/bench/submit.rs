@@ -7,9 +7,9 @@ use berth_client::Client;
 use berth_types::{JobFilter, JobId};
 use serde_json::{Value, json};
 
-use super::figures::{cpu_ms_each, cpu_text, millis};
 use super::load::{self, Calls, Load, Until, trivial_job};
 use super::target::Target;
+use super::units::{cpu_ms_each, cpu_text, millis};
 use crate::args::BenchSubmit;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};

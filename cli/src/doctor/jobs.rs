@@ -6,7 +6,7 @@ use berth_api::diagnosis::Verdict::{Fault, Untested};
 use berth_api::diagnosis::{Diagnosis, GpusSeen};
 use berth_client::follow::{Whose, to_the_end};
 use berth_client::logs::copy;
-use berth_client::{Client, Error, cause};
+use berth_client::{Client, Error, root_cause};
 use berth_proto::v1::{LogStream, LogsRequest};
 use berth_types::{JobView, NodeView, Outcome};
 use futures_util::future::join_all;
@@ -101,7 +101,7 @@ impl Trials<'_> {
                 format!("`berth job {id}` says where it was"),
             ));
         };
-        let words = cause::of(self.client, &job, None)
+        let words = root_cause::of(self.client, &job, None)
             .await
             .and_then(|cause| cause.lines.last().cloned());
         let words = words.map_or(String::new(), |line| format!(": {line}"));

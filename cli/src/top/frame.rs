@@ -1,13 +1,13 @@
 //! What `berth top` draws.
 
-use berth_client::tiles::Tiles;
+use berth_client::overview_cache::Tiles;
 use berth_proto::v1::{GpuTile, JobCurves, NodeTiles};
 use berth_types::JobView;
 
 use super::{Pane, Top};
 use crate::console::{may_colour, printable};
 use crate::show::time::now_ms;
-use crate::show::{Format, Screen, curves, job};
+use crate::show::{Format, Screen, job, metrics};
 use crate::step::terminal;
 
 const KEYS: &str = "↑↓ job  r ranks  w why  l logs  c cancel  m mine  n more nodes  q quit";
@@ -82,7 +82,7 @@ pub(super) fn ranks(job: &JobView, paces: &JobCurves, tiles: &Tiles) -> String {
     // The screen may not have room for all.
     rows.sort_by_key(|row| row[5].is_empty());
     let figures = job.figures.iter();
-    let figures = figures.map(|(name, own)| format!("{name} {}  ", curves::number(own.value())));
+    let figures = figures.map(|(name, own)| format!("{name} {}  ", metrics::number(own.value())));
     let table = TABLE.table(
         &["RANK", "NODE", "GPUS", "STEP", "STEP TIME", "STRAGGLER"],
         rows,

@@ -5,8 +5,8 @@ mod jobs;
 mod nodes;
 mod pods;
 mod scheduling;
+mod secrets_and_uploads;
 mod services;
-mod setup;
 mod views;
 
 pub use jobs::Listing;

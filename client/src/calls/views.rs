@@ -2,7 +2,7 @@
 
 use berth_proto::{rpc, v1};
 use berth_types::JobId;
-use berth_types::messages::Notify;
+use berth_types::notifications::Notify;
 
 use crate::client::Client;
 use crate::error::Error;

@@ -3,7 +3,7 @@
 use berth_types::{HealthStage, HealthView, NodeView};
 use serde_json::{Value, json};
 
-use super::screen::Screen;
+use super::printer::Screen;
 use super::time::{bytes, rfc3339};
 
 /// The record of one GPU; none if it was never unwell.

@@ -14,7 +14,7 @@ use berth_types::{
 };
 use serde_json::{Value, json};
 
-use super::screen::{Screen, View, facts};
+use super::printer::{Screen, View, facts};
 use super::time::{bytes, milli, rfc3339, seconds, span};
 use super::usage;
 
@@ -30,14 +30,14 @@ pub fn list(screen: &Screen, jobs: &[JobView], next: Option<u64>, now_ms: u64) -
     headings.push("NODELIST(REASON)");
     let has_values = jobs.iter().any(|job| !job.parameters.is_empty());
     headings.extend(has_values.then_some("PARAMETERS"));
-    let figures = super::curves::columns(screen, jobs);
+    let figures = super::metrics::columns(screen, jobs);
     headings.extend(&figures);
     let rows = jobs.iter().map(|job| {
         let mut row = row(job, screen.wide(), now_ms);
         row.extend(has_values.then(|| parameters_text(job)));
         let values = figures.iter().map(|name| job.figures.get(*name));
         row.extend(
-            values.map(|own| own.map_or("-".into(), |own| super::curves::number(own.value()))),
+            values.map(|own| own.map_or("-".into(), |own| super::metrics::number(own.value()))),
         );
         row
     });
@@ -173,8 +173,8 @@ pub fn detail(screen: &Screen, job: &JobView, now_ms: u64) -> View {
             format!("{} in {}", names.join(", "), pods.namespace),
         )]));
     }
-    text.push_str(&super::setup::start_text(spec));
-    text.push_str(&super::setup::text(spec));
+    text.push_str(&super::environment::start_text(spec));
+    text.push_str(&super::environment::text(spec));
     text.push_str(&usage::text(job));
     text.push_str(&super::service::text(screen, job));
     if let Some(attempt) = &job.attempt {
@@ -380,7 +380,7 @@ fn steps_text(screen: &Screen, job: &JobView, now_ms: u64) -> String {
     let steps = Vec::from_iter(
         job.steps
             .iter()
-            .filter(|step| step.number != berth_types::script::SCRIPT_STEP),
+            .filter(|step| step.number != berth_types::slurm_job::SCRIPT_STEP),
     );
     let title = match steps.len() {
         0 => return String::new(),

@@ -6,7 +6,7 @@ use berth_job::json::usage_value;
 use berth_types::{JobLedger, Ledger, Report, TimeClass, Usage};
 use serde_json::{Map, Value, json};
 
-use super::screen::{Screen, View};
+use super::printer::{Screen, View};
 use super::service::{key_table, key_value};
 use super::time::{bytes, rfc3339};
 use super::usage;

@@ -3,21 +3,21 @@
 //! Every answer is first a [`View`]; the output format decides how it is written. Keys of the JSON form are a promise:
 //! they are added to, never renamed.
 
+pub mod cluster;
 mod csv;
-pub mod curves;
+mod environment;
 pub mod eviction;
 mod health;
 pub mod job;
+pub mod job_events;
 pub mod ledger;
+pub mod metrics;
 pub mod node;
-pub mod other;
 pub mod policy;
+mod printer;
 pub mod progress;
 pub mod queue;
-mod screen;
 pub mod service;
-mod setup;
-pub mod story;
 pub mod team;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -25,4 +25,4 @@ pub mod time;
 mod usage;
 pub mod workflow;
 
-pub use screen::{Format, Screen, View, facts};
+pub use printer::{Format, Screen, View, facts};

@@ -6,7 +6,7 @@ use berth_types::{NodeState, NodeView};
 use serde_json::{Value, json};
 
 use super::health;
-use super::screen::{Screen, View, facts};
+use super::printer::{Screen, View, facts};
 use super::time::{bytes, milli, rfc3339};
 
 fn state_word(node: &NodeView) -> &'static str {
@@ -304,7 +304,8 @@ fn value(node: &NodeView) -> Value {
 fn counted(node: &NodeView) -> String {
     let line = |(name, all): (&String, &u64)| {
         let free = all.saturating_sub(node.used_counted.get(name));
-        let [all, free] = [*all, free].map(|amount| berth_types::counted::text(name, amount));
+        let [all, free] =
+            [*all, free].map(|amount| berth_types::custom_resources::text(name, amount));
         format!(
             "{all} ({} free)",
             free.trim_end_matches(name.as_str())

@@ -7,7 +7,7 @@ use berth_types::{
 };
 use serde_json::{Value, json};
 
-use super::screen::{Screen, View, facts};
+use super::printer::{Screen, View, facts};
 use super::time::rfc3339;
 
 /// Digits of a hash that people compare.

@@ -1,13 +1,13 @@
 //! Queues: a line each, and the stable keys for scripts.
 
-use berth_job::moment::rfc3339;
 use berth_job::site::{Entry, amounts_value};
+use berth_job::timestamp::rfc3339;
 use berth_types::queue::DEFAULT_MAX_DELAY_MS;
 use berth_types::units::exact_duration;
 use berth_types::{NO_LIMIT, QueueConfig, QueueTerms, QueueView, Window, hostlist};
 use serde_json::{Value, json};
 
-use super::screen::{Screen, View};
+use super::printer::{Screen, View};
 use super::team::cells;
 use super::time::{milli, seconds};
 

@@ -6,7 +6,7 @@ use berth_types::service::Traffic;
 use berth_types::{JobView, ServiceView};
 use serde_json::{Value, json};
 
-use super::screen::facts;
+use super::printer::facts;
 use super::time::span;
 use super::{Screen, View};
 

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_job::moment::rfc3339;
 use berth_job::site::{self, Change, Entry, amounts_value, flag_text};
+use berth_job::timestamp::rfc3339;
 use berth_types::{SiteConfig, Team, TeamUsage, TeamUsageRow, TeamView};
 use serde_json::{Value, json};
 
-use super::screen::{Screen, View};
+use super::printer::{Screen, View};
 use crate::console::printable;
 
 /// Further columns of `berth teams -o wide`.

@@ -394,7 +394,7 @@ vision      16       2     24      20         4        3        125%
 
 #[test]
 fn jobs_ahead_may_take_the_place_that_a_job_waits_for() {
-    let behind = other::why(&WhyView {
+    let behind = cluster::why(&WhyView {
         job: JobId(42),
         state: JobState::Pending,
         reason: "Resources".into(),
@@ -411,7 +411,7 @@ fn jobs_ahead_may_take_the_place_that_a_job_waits_for() {
 
 #[test]
 fn why_and_masters_and_events_are_shown() {
-    let why = other::why(&WhyView {
+    let why = cluster::why(&WhyView {
         job: JobId(42),
         state: JobState::Pending,
         reason: "Resources".into(),
@@ -452,7 +452,7 @@ ahead:       none (first in the queue)
         clock_ahead_ms: None,
         ..slow.clone()
     };
-    let view = other::masters(&screen(Format::Table), &[master, slow, old]);
+    let view = cluster::masters(&screen(Format::Table), &[master, slow, old]);
     assert_eq!(
         view.text,
         "\
@@ -472,7 +472,7 @@ MASTER  ADDRESS         ROLE      REACHABLE  MATCHED  CLOCK
     };
     let names = BTreeMap::from([(NodeId(1), "n1".to_owned())]);
     assert_eq!(
-        other::event(&event, &names).text,
+        cluster::event(&event, &names).text,
         "2023-11-14T22:13:20.000Z  task.ended               job 7 on n1       exit code 0\n"
     );
 }

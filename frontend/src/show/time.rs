@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use berth_job::json::seconds;
-pub use berth_job::moment::rfc3339;
+pub use berth_job::timestamp::rfc3339;
 
 /// Now, in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {

@@ -3,7 +3,7 @@
 use berth_job::usage::{advice, total};
 use berth_types::{JobView, Usage};
 
-use super::screen::facts;
+use super::printer::facts;
 use super::time::{bytes, span};
 
 /// Of [`cells`].

@@ -7,7 +7,7 @@ use berth_job::summary::{label, run_time_ms, state_code};
 use berth_types::{JobId, JobView};
 use serde_json::{Value, json};
 
-use super::screen::{Screen, View};
+use super::printer::{Screen, View};
 use super::time::span;
 
 /// How long a job has taken, or will.

@@ -17,8 +17,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
+use super::enclosing::Holds;
 use super::guard::{Guard, Guarded, record_end};
-use super::holds::Holds;
 use super::streams::Streams;
 use super::{outage, terminal};
 use crate::console::write_output;

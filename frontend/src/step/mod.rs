@@ -4,9 +4,9 @@
 //! leaves; [`terminal`] makes the terminal here that of the program there; [`forward`] brings ports here.
 
 pub mod driver;
+pub mod enclosing;
 pub mod forward;
 pub mod guard;
-pub mod holds;
 pub mod outage;
 pub mod ranks;
 pub mod streams;

@@ -10,7 +10,7 @@ use berth_types::{Epoch, JobId, MILLI, StepRecord};
 use rustix::process::Signal;
 
 use super::driver::{self, FrontEnd, Launch, Order, Placed, Unfinished};
-use super::holds::Holds;
+use super::enclosing::Holds;
 use super::streams::{Streams, input};
 use crate::console::note;
 use crate::context::Context;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_types::gateway::{Counts, Route};
 
-use crate::choice::Choice;
-use crate::lane::{LANES, Lanes};
 use crate::prefix::{Prefixes, Sent};
 use crate::recent::Recent;
 use crate::replica::Replica;
+use crate::request_class::{LANES, Lanes};
+use crate::selection::Choice;
 use crate::{Call, Decision, Micros, Rejected, SECOND, Ticket};
 
 /// Most requests of one service that wait at a gateway.

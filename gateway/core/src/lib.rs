@@ -8,15 +8,15 @@
 //! `prefix` and `recent` remember where prompts and sessions went, and `outlier` ejects replicas that fail.
 
 mod balancer;
-mod choice;
-mod lane;
-mod limit;
+mod completion;
 mod outlier;
 mod prefix;
 mod recent;
 mod replica;
 mod request;
-mod tally;
+mod request_class;
+mod saturation;
+mod selection;
 
 pub use balancer::{Balancer, MAX_QUEUED};
 pub use prefix::{Prompt, boundaries};

@@ -2,8 +2,8 @@
 
 use berth_types::gateway::Endpoint;
 
-use crate::lane::LANES;
 use crate::outlier::Health;
+use crate::request_class::LANES;
 use crate::{Attempt, Micros, Ticket};
 
 #[derive(Clone, Debug, Default)]

@@ -7,7 +7,7 @@ use berth_types::Fault;
 use super::Submitter;
 use super::reader::{Table, clip};
 use super::units;
-use crate::moment::{self, Nearest, NoMoment};
+use crate::timestamp::{self, Nearest, NoMoment};
 
 /// Milliseconds since the epoch; 0 for at once.
 pub(super) fn read_begin(
@@ -44,7 +44,7 @@ fn earliest(text: &str, submitter: &Submitter<'_>) -> Result<Duration, NoMoment>
     };
     // `20:00:00` is a time of day, and `0:30:00` a span: only a clock has two digits everywhere.
     let is_like_a_clock = text.split(':').all(|part| part.len() == 2);
-    match (moment::read(text, now, Nearest::Next, submitter.files), span) {
+    match (timestamp::read(text, now, Nearest::Next, submitter.files), span) {
         (Ok(Some(at)), span) if span.is_none() || is_like_a_clock => Ok(at),
         (_, Some(ms)) => Ok(now + Duration::from_millis(ms)),
         (Err(wrong), None) => Err(wrong),

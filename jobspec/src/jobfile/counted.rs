@@ -1,6 +1,6 @@
 //! The keys `scratch`, `bandwidth` and `custom_resources`.
 
-use berth_types::counted::{BANDWIDTH, SCRATCH};
+use berth_types::custom_resources::{BANDWIDTH, SCRATCH};
 use berth_types::{Counts, Fault};
 
 use super::reader::Table;

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::keys::{JOB, Kind};
 use super::syntax;
-use super::written::{TOML_DATE, Written};
+use super::syntax_tree::{TOML_DATE, Written};
 
 /// Largest job file: room for a workflow of 10,000 jobs with 1,600 bytes each.
 pub const MAX_FILE_BYTES: usize = 16 << 20;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_template::placeholder::is_of_name;
 use berth_types::{GroupSpec, JobSpec};
 
-use super::order::is_set_by_berth;
+use super::scheduling::is_set_by_berth;
 
 /// The node or the shell sets these.
 const PROVIDED: &str =

@@ -6,23 +6,24 @@
 mod begin;
 mod counted;
 mod document;
+mod environment;
 mod foreign;
-#[cfg(test)]
-mod habits;
 pub mod keys;
 mod layout;
+#[cfg(test)]
+mod leniency_tests;
 pub mod missing_env;
 mod notify;
-mod order;
 mod paths;
 #[cfg(test)]
 mod paths_tests;
 mod reader;
 mod role;
+mod scheduling;
 pub mod schema;
 mod service;
-mod setup;
 mod syntax;
+mod syntax_tree;
 #[cfg(test)]
 #[allow(clippy::disallowed_methods)] // they compare with the published schema and the guide
 mod tests;
@@ -30,7 +31,6 @@ mod units;
 mod workflow;
 #[cfg(test)]
 mod workflow_tests;
-mod written;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_types::options::DASHBOARD_LABEL;
+use berth_types::legacy_labels::DASHBOARD_LABEL;
 use berth_types::{
     After, CheckpointSpec, Fault, GroupSpec, JobSpec, LostNodeRule, MILLI, Resources, RestartSpec,
     Watch, WorkflowJob,
@@ -47,11 +47,11 @@ use berth_types::{
 use crate::Files;
 use crate::launchers::{self, LauncherFile, Launchers};
 pub use document::{Document, Format, MAX_FILE_BYTES, decode, parse, set};
-pub use order::dependency;
 use paths::{Paths, Scope};
 use reader::Table;
+pub use scheduling::dependency;
 use serde_json::Value;
-pub use syntax::refusal::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
+pub use syntax::error::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING};
 pub(crate) use units::memory_bytes;
 pub use units::{duration_ms, is_minutes_or_months, thousandths};
 pub use workflow::read_all;
@@ -156,7 +156,7 @@ pub(crate) fn read_keys(
     let written = table.map("env", faults).unwrap_or_default();
     let mut env = written.clone();
     take_environment(&table, submitter, &mut env, faults);
-    let array = order::read_array(&table, faults);
+    let array = scheduling::read_array(&table, faults);
     let paths = Paths::new(submitter, &env, array.as_ref());
     for group in &mut groups {
         let mut env = Cow::Borrowed(&env);
@@ -189,10 +189,10 @@ pub(crate) fn read_keys(
         gradient_compression: (table.text("gradient_compression", faults))
             .and_then(|name| berth_types::Compression::named(&name)),
         share_gpus: table.flag("share_gpus", faults),
-        starts: order::read_starts(&table, submitter, faults),
+        starts: scheduling::read_starts(&table, submitter, faults),
         ends_with: table.text("ends_with", faults),
-        tasks: order::read_tasks(&table, faults),
-        setup: setup::read(&table, (submitter, &paths), faults),
+        tasks: scheduling::read_tasks(&table, faults),
+        setup: environment::read(&table, (submitter, &paths), faults),
         dashboard: table.integer("dashboard", faults),
         array: array.map(Box::new),
         service: service::read(&table, faults).map(Arc::new),
@@ -210,7 +210,7 @@ pub(crate) fn read_keys(
     let label = label.and_then(|label| label.parse().ok());
     spec.dashboard = label.filter(|port| *port > 0).or(spec.dashboard);
     spec.take_settings();
-    (spec, order::read_after(&table, faults))
+    (spec, scheduling::read_after(&table, faults))
 }
 
 fn read_launcher(
@@ -257,9 +257,9 @@ fn read_short(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
             ..read_resources(table, faults)
         },
         node_labels: table.map("node_labels", faults).unwrap_or_default(),
-        nodes: order::read_nodes(table, "nodes", faults),
-        exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
-        within: order::read_within(table, faults),
+        nodes: scheduling::read_nodes(table, "nodes", faults),
+        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", faults),
+        within: scheduling::read_within(table, faults),
         layout: layout::read(table, faults),
         ..GroupSpec::default()
     }
@@ -283,9 +283,9 @@ fn read_group(table: &Table<'_>, faults: &mut Vec<Fault>) -> GroupSpec {
             ..read_resources(&table.table("resources", faults), faults)
         },
         node_labels: table.map("node_labels", faults).unwrap_or_default(),
-        nodes: order::read_nodes(table, "nodes", faults),
-        exclude_nodes: order::read_nodes(table, "exclude_nodes", faults),
-        within: order::read_within(table, faults),
+        nodes: scheduling::read_nodes(table, "nodes", faults),
+        exclude_nodes: scheduling::read_nodes(table, "exclude_nodes", faults),
+        within: scheduling::read_within(table, faults),
         layout: layout::read(table, faults),
         ..GroupSpec::default()
     }

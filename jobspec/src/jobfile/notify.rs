@@ -1,7 +1,7 @@
 //! `notify`: what a job's owner is told of it.
 
 use berth_types::Fault;
-use berth_types::messages::{Notify, Occasion};
+use berth_types::notifications::{Notify, Occasion};
 
 use super::keys::{Key, Kind, key};
 use super::reader::{Table, clip};

@@ -7,14 +7,14 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use berth_config::nearest;
+use berth_config::suggest;
 use berth_template::placeholder::{self, Placeholder, is_identifier, is_path};
 use berth_template::{JOB_VARIABLES, MAX_FILLED_BYTES, is_shell_text};
 use berth_types::job::MAX_TEXT_BYTES;
 use berth_types::{ArraySpec, Fault, GroupSpec};
 
 use super::Submitter;
-use super::order::is_set_by_berth;
+use super::scheduling::is_set_by_berth;
 
 /// Variables of `env` that refer to each other are followed so far.
 const MAX_DEPTH: usize = 8;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use berth_config::nearest;
+use berth_config::suggest;
 use berth_types::Fault;
 use serde_json::{Map, Value};
 
 use super::keys::{Key, Kind, home_of};
+use super::syntax_tree::TOML_DATE;
 use super::units::{self, Wrong};
-use super::written::TOML_DATE;
 
 /// How keys of the document begin that only hold what others refer to: in Compose files, and in those of GitLab.
 const SHARED: [&str; 2] = ["x-", "."];

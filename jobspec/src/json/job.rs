@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use super::spec::{labels_value, spec_value};
 use super::units::{gpus, seconds};
 use super::usage::usage_value;
-use crate::moment::rfc3339;
 use crate::summary::{
     current_nodes, end_text, milligpu, node_name, places_of, state_word, workers,
 };
+use crate::timestamp::rfc3339;
 use crate::usage;
 
 fn outcome_value(outcome: &Outcome) -> Value {
@@ -111,7 +111,7 @@ pub fn full(job: &JobView) -> Value {
 fn step_value(step: &berth_types::StepRecord) -> Value {
     let usage = step.exit.and_then(|exit| exit.usage);
     json!({
-        "number": (step.number != berth_types::script::SCRIPT_STEP).then_some(step.number),
+        "number": (step.number != berth_types::slurm_job::SCRIPT_STEP).then_some(step.number),
         "attempt": step.epoch.0,
         "name": step.name,
         "workers": step.workers,

@@ -1,6 +1,6 @@
 //! What was submitted.
 
-use berth_types::messages::{Notify, origin_of};
+use berth_types::notifications::{Notify, origin_of};
 use berth_types::{
     ArraySpec, Batch, GpuBinding, GroupSpec, HeldFor, JobSpec, LostNodeRule, Origin, Unmet, Within,
     WorkflowJob,
@@ -8,7 +8,7 @@ use berth_types::{
 use serde_json::{Value, json};
 
 use super::units::{gpus, seconds};
-use crate::moment::rfc3339;
+use crate::timestamp::rfc3339;
 
 /// What was submitted.
 pub fn spec_value(spec: &JobSpec) -> Value {

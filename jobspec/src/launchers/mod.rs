@@ -1,6 +1,6 @@
 //! Launchers: small files that say how a framework starts on the workers of a job. `docs/reference/launchers.md` has their keys.
 
-mod adopt;
+mod apply;
 mod file;
 #[cfg(test)]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)] // they run what launchers make
@@ -8,12 +8,12 @@ mod tests;
 
 use std::path::{Path, PathBuf};
 
-use berth_config::nearest;
+use berth_config::suggest;
 use berth_types::Fault;
 
 use crate::Files;
-pub use adopt::adopt;
-pub(crate) use adopt::adopt_file;
+pub use apply::adopt;
+pub(crate) use apply::adopt_file;
 pub(crate) use file::{LauncherFile, secret};
 
 macro_rules! shipped {

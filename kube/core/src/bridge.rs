@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
+use berth_types::job_rules::RELEASE_0_5;
 use berth_types::pods::{
     OwnerResult, PodJob, PodNews, PodNode, PodQuery, PodReport, PodStep, PodStop, PodTask, PodWork,
     StopKind,
 };
-use berth_types::rules::RELEASE_0_5;
 use berth_types::{ApiError, JobId, JobSpec, Layer, Rank, TaskKey};
 use serde_json::Value;
 
-use crate::ask::Selector;
+use crate::cache::{Index, Mirror, put};
 use crate::devices::Chosen;
-use crate::domains::View;
 use crate::explain::{Explanations, Why};
+use crate::inter_pod::View;
 use crate::kubelets::Kubelets;
-use crate::mirror::{Index, Mirror, put};
+use crate::pod_request::Selector;
 use crate::read::node::TOPOLOGY_LABELS;
 use crate::read::owner::Workload;
 use crate::read::workload::{GangId, GangKey, gang_in};

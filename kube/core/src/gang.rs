@@ -11,9 +11,9 @@ use berth_types::pods::{MAX_PODS, PodJob, PodStep, StopKind};
 use serde_json::Value;
 
 use crate::Bridge;
-use crate::ask::Ask;
 use crate::explain::Why;
 use crate::min_resources::is_placeholder;
+use crate::pod_request::Ask;
 use crate::read::Kind;
 use crate::read::owner::{Role, Workload};
 use crate::read::pod::Pod;

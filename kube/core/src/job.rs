@@ -14,8 +14,8 @@ use berth_types::{JobId, Rank, TaskKey};
 use serde_json::Value;
 
 use crate::Bridge;
-use crate::ask::Selector;
 use crate::explain::{WAITING, Why};
+use crate::pod_request::Selector;
 use crate::read::Kind;
 use crate::read::amounts::Clash;
 use crate::read::pod::{End, Pod};

@@ -8,28 +8,28 @@
 //!
 //! Start reading at `bridge`; `gang` makes jobs, `job` carries them out, and `site` describes nodes.
 
-mod ask;
 mod bridge;
+mod cache;
 mod caveats;
 mod claims;
 mod devices;
-mod domains;
 mod explain;
 mod gang;
+mod inter_pod;
 mod job;
+mod joined_node;
 mod kubelets;
 mod min_resources;
-mod mirror;
-mod outcome;
+mod owner_result;
+mod pod_request;
 mod read;
 mod replicas;
 mod reserved;
-mod sharing;
-mod site;
+mod shared_claims;
 mod slices;
-mod spec;
 mod steer;
 mod subgroups;
+mod submit;
 mod takeover;
 mod vacancy;
 mod volumes;

@@ -12,7 +12,7 @@ use berth_types::pods::{MAX_PODS, PodJob, PodTask};
 use serde_json::json;
 
 use crate::Bridge;
-use crate::ask::Ask;
+use crate::pod_request::Ask;
 use crate::read::amounts::Amounts;
 use crate::read::pod::Pod;
 use crate::read::workload::{GangId, GangKey};

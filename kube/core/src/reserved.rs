@@ -8,9 +8,9 @@ use berth_types::JobId;
 use berth_types::pods::{PodJob, PodStep, PodTask};
 
 use crate::Bridge;
-use crate::ask::Selector;
 use crate::devices::Stock;
 use crate::job::Seat;
+use crate::pod_request::Selector;
 use crate::read::amounts::Load;
 use crate::read::claim::Request;
 use crate::read::workload::GangKey;

@@ -5,7 +5,7 @@
 
 use berth_types::MILLI;
 
-use crate::ask::Selector;
+use crate::pod_request::Selector;
 use crate::read::claim::Request;
 use crate::read::node::{Device, Node};
 use crate::read::pod::Pod;

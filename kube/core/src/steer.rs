@@ -10,9 +10,9 @@ use berth_types::pods::{PodJob, StopKind};
 use berth_types::{JobId, Within};
 
 use crate::Bridge;
-use crate::ask::{Ask, Selector};
-use crate::domains::View;
 use crate::explain::Why;
+use crate::inter_pod::View;
+use crate::pod_request::{Ask, Selector};
 use crate::read::claim::gpus_in;
 use crate::read::node::{HOSTNAME, Node, WITHIN};
 use crate::subgroups::{self, MAX_PER_NODE, Subgroup, Subgroups};
@@ -107,7 +107,7 @@ struct Group<'b> {
 
 struct Host<'b> {
     node: &'b Node,
-    /// See [`Site::room`](crate::site::Site::room).
+    /// See [`Site::room`](crate::joined_node::Site::room).
     room: [Room; 3],
     /// How many pods of each group it holds by their selectors.
     holds: Vec<u64>,

@@ -15,10 +15,10 @@ use berth_types::pods::{PodJob, PodRef, PodStep, PodTakeover, PodTask, StopKind}
 use berth_types::{JobId, Rank, TaskKey};
 
 use crate::Bridge;
-use crate::ask::Ask;
 use crate::explain::{WAITING, Why};
 use crate::job::{Seat, mark, marked};
 use crate::min_resources::{fills, is_placeholder};
+use crate::pod_request::Ask;
 use crate::read::Kind;
 use crate::read::owner::Workload;
 use crate::read::pod::Pod;

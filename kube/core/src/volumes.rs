@@ -8,12 +8,12 @@ use berth_types::pods::PodJob;
 use serde_json::json;
 
 use crate::Bridge;
+use crate::cache::{Due, Index, put};
 use crate::explain::Why;
 use crate::job::Seat;
-use crate::mirror::{Due, Index, put};
 use crate::read::node::Node;
+use crate::read::node_constraints::Terms;
 use crate::read::pod::Pod;
-use crate::read::rules::Terms;
 use crate::read::volume::{SELECTED_NODE, StorageClass, Volume, VolumeClaim, Want};
 use crate::read::{Kind, Name};
 use crate::write::{Verb, Write};

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_agent_protocol::{AgentReport, MAX_TASKS, TaskEvent};
 use berth_types::{CopyStore, Epoch, HostLoad, HostReport, JobId, Rank, TaskExit, TaskKey};
 
+use crate::bounded_map::BoundedMap;
 use crate::checkpoints::AttemptCheckpoints;
 use crate::effect::{Effect, StopSignal, TaskMessage};
 use crate::fence::Fence;
@@ -14,7 +15,6 @@ use crate::hooks::{HookBook, Hooks, Judge};
 use crate::input::Input;
 use crate::lease::Lease;
 use crate::masters::KnownMasters;
-use crate::memory::BoundedMap;
 use crate::notice::SignalState;
 use crate::task::{Phase, Stop, Task};
 

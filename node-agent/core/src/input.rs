@@ -74,7 +74,7 @@ pub enum Input {
         key: TaskKey,
     },
     /// A process of a task reported figures.
-    Figures(TaskKey, berth_types::curves::FigureReport),
+    Figures(TaskKey, berth_types::metric_series::FigureReport),
     /// A task reported progress.
     Progress {
         /// Which task.

@@ -4,7 +4,7 @@ use berth_agent_protocol::TaskEvent;
 use berth_types::{TaskExit, TaskInventory, TaskKey};
 
 use crate::core::AgentCore;
-use crate::facts::damaged_events;
+use crate::lifecycle::damaged_events;
 use crate::task::{Progress, Task};
 
 /// Longest reason in an inventory.

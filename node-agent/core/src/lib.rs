@@ -14,13 +14,13 @@
 //! - a GPU that is read from a driver is handed out only after a look that began after its last task ended;
 //! - a task is stopped by a tombstone, by a newer epoch of its job, or by the lease of a `fence` job: never by absence.
 
+mod bounded_map;
 mod checkpoints;
 mod copies;
 mod core;
 mod directive;
 pub mod effect;
 pub mod env;
-mod facts;
 pub mod fence;
 pub mod gpus;
 mod health;
@@ -28,16 +28,16 @@ pub mod hooks;
 pub mod input;
 mod inventory;
 mod lease;
+mod lifecycle;
 pub mod masters;
-mod memory;
 mod notice;
-mod pace;
 pub mod prepare;
 mod readiness;
 mod regroup;
 pub mod roster;
 mod shutdown;
 mod standby;
+mod stragglers;
 pub mod task;
 pub mod telemetry;
 mod usage;

@@ -151,7 +151,7 @@ pub(crate) struct Task {
     /// How long it is to work between two checkpoints, once a leader has said so.
     pub(crate) save_every_ms: Option<u64>,
     pub(crate) progress: Option<Progress>,
-    pub(crate) figures: berth_types::curves::Gathered,
+    pub(crate) figures: berth_types::metric_series::Gathered,
     pub(crate) damaged: Vec<DamagedCheckpoint>,
     /// The delivery of the signal before its time limit.
     pub(crate) limit_signal: SignalState,

@@ -15,8 +15,8 @@ use berth_types::units::counted;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
-use crate::acting::read_plain;
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
+use crate::impersonate::read_plain;
 use crate::keeper::protocol::SpawnRequest;
 use crate::layout::Layout;
 use crate::task::manifest::TaskManifest;

@@ -12,8 +12,8 @@ use rustix::fs::Access;
 
 use super::ports;
 use super::steps::{self, Beside, Refusal};
-use crate::acting::acting;
 use crate::daemon::event::{Event, EventSender};
+use crate::impersonate::acting;
 use crate::keeper::orphans::environment_of;
 use crate::launch::container;
 use crate::launch::prepare::{Preparer, may};

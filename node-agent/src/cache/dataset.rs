@@ -8,9 +8,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use berth_agent_core::PrepareFault;
 
 use super::NodeCache;
-use super::items::{Turn, of_disk};
+use super::store::{Turn, of_disk};
 use super::version::{MAX_COMPARED, Version};
-use crate::acting::acting;
+use crate::impersonate::acting;
 use crate::task::directories::{self, set_mode};
 
 /// Begins the name of a dataset in the store.

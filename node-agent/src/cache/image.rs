@@ -13,10 +13,10 @@ use berth_types::image::Reference;
 use berth_types::{Account, ImageSource};
 use serde_json::json;
 
-use super::items::{Turn, of_disk};
+use super::store::{Turn, of_disk};
 use super::{NodeCache, registry};
-use crate::acting::{acting, open_plain};
 use crate::checkpoint::files;
+use crate::impersonate::{acting, open_plain};
 use crate::launch::container::{Kind, Runtime};
 
 /// By who has read the file, and its device, inode, size and time of change.

@@ -8,10 +8,10 @@
 
 mod dataset;
 mod image;
-mod items;
 mod peers;
-mod programs;
 mod registry;
+mod store;
+mod subprocess;
 mod upload;
 mod version;
 
@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use crate::checkpoint::copies::Copies;
 use crate::config::{Config, StoreKeys};
-pub(crate) use items::Items;
+pub(crate) use store::Items;
 
 /// The package makes this account.
 const PULLER: &str = "berth-pull";

@@ -14,10 +14,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::NodeCache;
-use super::items::{Turn, of_disk};
-use crate::acting::open_plain;
+use super::store::{Turn, of_disk};
 use crate::checkpoint::copies::{DIAL, SILENCE};
 use crate::checkpoint::files;
+use crate::impersonate::open_plain;
 use crate::task::directories;
 
 /// A cluster that has lost its leader has another long before these are over.

@@ -8,12 +8,12 @@ use berth_agent_core::PrepareFault;
 use berth_proto::channel::is_loopback;
 use berth_types::Account;
 use berth_types::image::{DOCKER_HUB, Reference};
-use berth_types::supply::{hex, is_sha256};
+use berth_types::job_inputs::{hex, is_sha256};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::NodeCache;
-use crate::acting::{acting, read_plain};
+use crate::impersonate::{acting, read_plain};
 
 const ACCEPT: &str = "Accept: application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";

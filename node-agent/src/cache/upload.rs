@@ -10,8 +10,8 @@ use berth_proto::v1;
 use berth_types::{Account, Upload};
 
 use super::NodeCache;
-use super::items::of_disk;
-use crate::acting::acting;
+use super::store::of_disk;
+use crate::impersonate::acting;
 use crate::task::directories;
 
 impl NodeCache {

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use berth_types::supply::hex;
+use berth_types::job_inputs::hex;
 use sha2::{Digest, Sha256};
 
 /// Most files and directories that are compared at a start. On a network file system each costs a round trip.

@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::devices;
-use super::place::{Mount, Place, SUPERVISOR};
+use super::hierarchy::{Mount, Place, SUPERVISOR};
 
 /// What can be limited, in the kernel's words.
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];

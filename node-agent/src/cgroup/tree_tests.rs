@@ -192,7 +192,7 @@ mod cgroup_v2 {
             procs().lines().count() == 3
         });
         let cgroup = std::fs::read_to_string(format!("/proc/{}/cgroup", child.id())).unwrap();
-        let name = crate::cgroup::place::name_in(&cgroup).unwrap();
+        let name = crate::cgroup::hierarchy::name_in(&cgroup).unwrap();
         assert_eq!(task_of(&tree.place().name, name), Some(KEY));
         assert!(!tree.remove(KEY), "it is in use");
         tree.kill(KEY);

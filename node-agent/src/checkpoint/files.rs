@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-use crate::acting::{open_canonical, open_plain};
-pub(crate) use berth_types::supply::hex;
+use crate::impersonate::{open_canonical, open_plain};
+pub(crate) use berth_types::job_inputs::hex;
 
 /// Name of the manifest.
 pub(crate) const MANIFEST: &str = "berth-manifest.json";
@@ -222,7 +222,7 @@ pub(crate) fn open_file(dir: &Path, file: &CheckpointFile) -> Result<File, Fault
 
 fn check_file(dir: &Path, file: &CheckpointFile, flush: bool) -> Result<(), Fault> {
     let handle = open_file(dir, file)?;
-    let found = super::hashed::sha256(&handle).map_err(io(format!("read `{}`", file.path)))?;
+    let found = super::hash_cache::sha256(&handle).map_err(io(format!("read `{}`", file.path)))?;
     if found != file.sha256 {
         return Err(Fault::Content {
             path: file.path.clone(),

@@ -2,5 +2,5 @@
 
 pub(crate) mod copies;
 pub(crate) mod files;
-mod hashed;
+mod hash_cache;
 pub(crate) mod shards;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use berth_types::{CheckpointFile, CheckpointRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::acting::read_plain;
 use crate::checkpoint::files::{MANIFEST, MAX_MANIFEST_BYTES, Reported, verify};
+use crate::impersonate::read_plain;
 
 /// How long the parts may take to come together. Ranks of one gang save at the same step.
 const TOGETHER_WITHIN: Duration = Duration::from_secs(300);

@@ -12,7 +12,7 @@ use berth_agent_core::{
 };
 use berth_agent_protocol::{AgentReport, Directive};
 use berth_host::service;
-use berth_proto::run::USUAL_UMASK;
+use berth_proto::env_vars::USUAL_UMASK;
 use berth_proto::v1;
 use berth_types::{Abilities, Account, Admission, Isolation, JobId, NodeSpec, TaskExit, TaskKey};
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -22,15 +22,15 @@ use crate::attach::legacy_input::InputAddress;
 use crate::attach::pipes::Pipes;
 use crate::attach::steps;
 use crate::config::{Config, Health, RunAs};
-use crate::daemon::batches::Batches;
+use crate::daemon::batch_pool::Batches;
 use crate::daemon::event::{Event, EventSender};
 use crate::daemon::event_loop::Clock;
 use crate::daemon::session::Session;
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
 use crate::gpu::inventory::{Gpu, Gpus};
 use crate::health::hooks;
 use crate::keeper::protocol::Request;
-use crate::launch::cores::Cores;
+use crate::launch::cpu_affinity::Cores;
 use crate::launch::devices;
 use crate::launch::legacy;
 use crate::launch::plan::NodeFacts;
@@ -633,7 +633,7 @@ fn offer(config: &Config, preparer: &Preparer, gpus: Option<&Gpus>) -> NodeSpec 
     };
     let mut counted = config.node.counted.as_map().clone();
     if let Some(scratch) = &preparer.scratch {
-        let offered = counted.entry(berth_types::counted::SCRATCH.into());
+        let offered = counted.entry(berth_types::custom_resources::SCRATCH.into());
         offered.or_insert_with(|| scratch.bytes());
     }
     NodeSpec {

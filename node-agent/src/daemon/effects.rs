@@ -7,7 +7,6 @@ use berth_agent_core::{Effect, Fence, Input, TaskMemo};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{Epoch, JobId, TaskExit, TaskKey};
 
-use crate::acting::acting;
 use crate::cgroup::Limits;
 use crate::checkpoint::files::{self, Reported};
 use crate::checkpoint::shards;
@@ -16,6 +15,7 @@ use crate::clock::boot_ms;
 use crate::daemon::agent::Agent;
 use crate::daemon::event::Event;
 use crate::gpu::inventory;
+use crate::impersonate::acting;
 use crate::keeper::guard;
 use crate::keeper::protocol::Request;
 use crate::launch::prepare::Preparer;

@@ -5,7 +5,7 @@ use berth_proto::v1;
 use berth_types::TaskKey;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::gpu::watch::News;
+use crate::gpu::supervisor::News;
 use crate::keeper::client::{ClientError, KeeperClient};
 use crate::keeper::protocol::SpawnRequest;
 use crate::launch::prepare::Start;

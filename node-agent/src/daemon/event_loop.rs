@@ -16,7 +16,7 @@ use crate::clock::{boot_ms, wall_ms};
 use crate::daemon::agent::Agent;
 use crate::daemon::event::{Event, EventSender};
 use crate::daemon::startup::{DaemonError, io};
-use crate::entry::relay;
+use crate::exec_setup::trampoline;
 use crate::gpu::inventory::Gpus;
 use crate::keeper::client::{ClientError, KeeperClient};
 use crate::keeper::confinement::Groups;
@@ -299,7 +299,7 @@ impl EventLoop {
         {
             for request in &mut requests {
                 if let Request::SpawnWithin { spawn, .. } | Request::SpawnBeside(spawn) = request {
-                    **spawn = relay::through(
+                    **spawn = trampoline::through(
                         &self.program,
                         self.agent.layout(),
                         (**spawn).clone(),

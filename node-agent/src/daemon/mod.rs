@@ -4,7 +4,7 @@
 //! Start reading at [`run`] in `startup.rs`, then `event_loop.rs` and `effects.rs`.
 
 pub(crate) mod agent;
-mod batches;
+mod batch_pool;
 mod effects;
 pub(crate) mod event;
 pub(crate) mod event_loop;

@@ -13,9 +13,9 @@ use rustix::process::Pid;
 
 use super::agent::Agent;
 use super::event::Event;
-use crate::acting::acting;
-use crate::cgroup::place::Mount;
+use crate::cgroup::hierarchy::Mount;
 use crate::cgroup::{Limits, tree};
+use crate::impersonate::acting;
 use crate::keeper::protocol::{Request, SpawnRequest};
 use crate::launch::plan::NodeFacts;
 use crate::launch::prepare::Preparer;

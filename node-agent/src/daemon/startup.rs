@@ -24,7 +24,7 @@ use crate::keeper::confinement::is_service;
 use crate::launch::accounts::Accounts;
 use crate::launch::prepare::Preparer;
 use crate::layout::Layout;
-use crate::link::configured;
+use crate::link::config_reload;
 use crate::link::dialler::Dialler;
 use crate::metrics;
 use crate::task::mounts::TaskMounts;
@@ -83,7 +83,7 @@ pub async fn run(config: Config, program: PathBuf) -> Result<(), DaemonError> {
     let (out, events) = EventSender::new();
     let listener = listen(&layout, &accounts)?;
     tokio::spawn(socket::serve(listener, layout.tasks(), out.clone()));
-    let configured = configured::follow(config.file.clone(), config.masters.clone());
+    let configured = config_reload::follow(config.file.clone(), config.masters.clone());
     let silence = config.silence;
     let (telemetry, metrics) = (config.telemetry.clone(), config.metrics);
     let (tls_dir, sysfs) = (config.tls_dir.clone(), config.sysfs.clone());

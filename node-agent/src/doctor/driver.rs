@@ -13,7 +13,7 @@ use berth_types::GpuCondition;
 use berth_types::units::counted;
 
 use crate::gpu::inventory::FABRIC_DOWN;
-use crate::gpu::line::{Driver, Line};
+use crate::gpu::protocol::{Driver, Line};
 use crate::launch::devices;
 use crate::task::directories::entries;
 

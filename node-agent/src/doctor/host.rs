@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use berth_api::diagnosis::Diagnosis;
 use berth_api::diagnosis::Verdict::{Fault, Warning};
 
-use crate::cgroup::place;
+use crate::cgroup::hierarchy;
 use crate::launch::container::Kind;
 use crate::task::directories::entries;
 
@@ -80,7 +80,7 @@ impl Host<'_> {
     fn control_groups(self) -> Diagnosis {
         let check = "control groups";
         let cure = "start the kernel with systemd.unified_cgroup_hierarchy=1";
-        let Some(mount) = place::mount(&self.read("proc/self/mountinfo")) else {
+        let Some(mount) = hierarchy::mount(&self.read("proc/self/mountinfo")) else {
             let finding =
                 "cgroup v2 is not available: tasks get no limits, and see the GPUs of other jobs";
             return Diagnosis::new(check, Fault, finding, cure);

@@ -10,9 +10,9 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::time::Instant;
 
 use crate::cgroup::tree;
-use crate::gpu::line::Driver;
 use crate::gpu::procfs::parent_and_start;
-use crate::gpu::watch::{Looks, News};
+use crate::gpu::protocol::Driver;
+use crate::gpu::supervisor::{Looks, News};
 use crate::layout::Layout;
 
 /// Most different XIDs that are counted for one GPU; NVIDIA's catalogue has fewer than 200.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::gpu::line::Waiting;
+use crate::gpu::protocol::Waiting;
 use berth_agent_core::telemetry::{GpuMemory, GpuMig, GpuNvlink, GpuXid};
 
 fn gpus(dir: &tempfile::TempDir) -> Gpus {

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::config::Hooks;
 use crate::daemon::event::{Event, EventSender};
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
 use crate::keeper::confinement;
 use crate::launch::accounts::login_env;
 
@@ -44,7 +44,7 @@ pub(crate) fn start(
                 }
                 // Users cannot read the node's key.
                 if entry.account.is_some() {
-                    env.remove(berth_proto::run::NODE_TLS_DIR);
+                    env.remove(berth_proto::env_vars::NODE_TLS_DIR);
                 }
                 env.extend(login_env(entry.account.as_ref()));
                 run_program(&program, &[], &env, &entry, time_limit).await

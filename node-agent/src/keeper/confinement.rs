@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use berth_types::{Isolation, IsolationKind, TaskKey};
 
-use crate::cgroup::{Limits, Tree, place, tree};
+use crate::cgroup::{Limits, Tree, hierarchy, tree};
 use crate::keeper::orphans;
 use crate::keeper::protocol::{ExitRecord, Reply, SpawnRequest};
 use crate::layout::Layout;
@@ -109,7 +109,7 @@ pub(crate) fn limit_scope(group: &str, mem_bytes: Option<u64>) {
     let Some(scope) = scope.filter(|name| name.starts_with("berth-keeper-")) else {
         return;
     };
-    let place = place::Mount::of_host().and_then(|mount| mount.named(group));
+    let place = hierarchy::Mount::of_host().and_then(|mount| mount.named(group));
     let used =
         place.and_then(|place| std::fs::read_to_string(place.dir.join("memory.current")).ok());
     let Some(used) = used.and_then(|text| text.trim().parse::<u64>().ok()) else {
@@ -160,7 +160,7 @@ impl Confinement {
             tree::sweep(Path::new(earlier.trim()))?;
         }
         let tree = match groups {
-            Groups::Own => place::own().and_then(Tree::open),
+            Groups::Own => hierarchy::own().and_then(Tree::open),
             Groups::At(dir) => Tree::open_at(dir),
             Groups::Off => Err("switched off in the configuration".into()),
             Groups::NotGiven => Err("the agent is not a service with a delegated cgroup".into()),

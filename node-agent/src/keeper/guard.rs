@@ -13,9 +13,9 @@
 //! It has one thread, which takes everything that was said before it judges: however long it stood still, a renewal that was said in
 //! time counts. What it decides is in `known`, the keeper's side in `post`.
 
-mod known;
-mod post;
-mod word;
+mod handle;
+mod message;
+mod state;
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixDatagram;
@@ -30,9 +30,9 @@ use crate::cgroup::tree;
 use crate::clock::boot_ms;
 use crate::keeper::orphans::{self, Started};
 use crate::layout::Layout;
-use known::Known;
-pub(crate) use post::Guard;
-use word::Word;
+pub(crate) use handle::Guard;
+use message::Word;
+use state::Known;
 
 /// How often the clock is looked at: a machine that was suspended learns on waking up that the lease is over.
 const LOOK: Duration = Duration::from_millis(500);

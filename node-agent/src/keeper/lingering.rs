@@ -11,8 +11,8 @@ use rustix::event::epoll;
 use rustix::process::Pid;
 
 use crate::keeper::orphans;
-use crate::keeper::savers::Savers;
 use crate::keeper::server::{HeldPhase, Keeper};
+use crate::keeper::staged_stop::Savers;
 
 /// First pause before it is looked whether anything is left.
 const LOOK: Duration = Duration::from_millis(5);

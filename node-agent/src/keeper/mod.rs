@@ -11,19 +11,19 @@
 //! - the incarnation is drawn anew at each start of a keeper, and only after every task of the one before is gone: a
 //!   new incarnation says that no older task can be alive.
 //!
-//! Start reading at [`server`], then [`records`]. The agent's side is [`client`].
+//! Start reading at [`server`], then [`journal`]. The agent's side is [`client`].
 
-mod beside;
 pub mod client;
 pub mod confinement;
 pub mod connection;
 pub mod guard;
+pub mod journal;
 mod lingering;
 pub mod orphans;
 pub mod protocol;
-pub mod records;
 mod requests;
-mod savers;
 pub mod server;
 pub mod spawn;
+mod staged_stop;
+mod steps;
 pub mod stop;

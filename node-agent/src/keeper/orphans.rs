@@ -17,7 +17,7 @@ use rustix::process::{
 };
 
 use crate::gpu::procfs::{real_uid, state_and_on};
-use crate::keeper::records::Remembered;
+use crate::keeper::journal::Remembered;
 
 /// The variable that marks a task's processes.
 pub const MARK: &str = "BERTH_TASK_DIR";

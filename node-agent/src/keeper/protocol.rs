@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::cgroup::Limits;
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
 
 /// What this binary speaks. 2: limits and isolation. 3: leases that end at a moment, and records that
 /// grow. 4: steps. 5: accounts.

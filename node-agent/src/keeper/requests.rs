@@ -10,11 +10,11 @@ use rustix::process::{
 use crate::cgroup::Limits;
 use crate::clock::{boot_ms, wall_ms};
 use crate::keeper::connection::{Connection, ConnectionError};
+use crate::keeper::journal::Record;
 use crate::keeper::protocol::{
     self, ExitRecord, Kept, MAX_REASON_BYTES, OLDEST_VERSION, PROTOCOL_VERSION, Reply, Request,
     SpawnRequest, truncate,
 };
-use crate::keeper::records::Record;
 use crate::keeper::server::{Held, HeldPhase, Keeper, RunningTask, Source};
 use crate::keeper::spawn;
 use crate::task::usage;

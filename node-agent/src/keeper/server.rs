@@ -19,10 +19,10 @@ use crate::clock::{boot_ms, wall_ms};
 use crate::keeper::confinement::{Confinement, Groups};
 use crate::keeper::connection::Connection;
 use crate::keeper::guard::Guard;
+use crate::keeper::journal::{Records, RecordsError, Remembered};
 use crate::keeper::lingering::Lingering;
 use crate::keeper::orphans;
 use crate::keeper::protocol::{ExitRecord, Reply};
-use crate::keeper::records::{Records, RecordsError, Remembered};
 use crate::layout::Layout;
 
 /// Events taken at once.

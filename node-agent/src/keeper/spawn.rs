@@ -11,10 +11,10 @@ use std::process::{Command, ExitStatus};
 
 use rustix::io::Errno;
 
-use crate::acting::acting;
 use crate::cgroup::enter;
+use crate::impersonate::acting;
 use crate::keeper::protocol::{ExitRecord, SpawnRequest};
-use crate::launch::script;
+use crate::launch::shebang;
 
 /// The shell's code for a program that is not there.
 const NOT_FOUND: i32 = 127;
@@ -95,11 +95,11 @@ pub(super) fn command(
         Some(entry) => entry.apply(&mut command)?,
         None => _ = command.current_dir(&request.work_dir),
     }
-    if Path::new(&request.program).ends_with(berth_types::script::SCRIPT_FILE) {
+    if Path::new(&request.program).ends_with(berth_types::slurm_job::SCRIPT_FILE) {
         berth_host::exec_with_pid(
             &mut command,
             &request.program,
-            crate::entry::script::TASK_PID,
+            crate::exec_setup::script::TASK_PID,
         )?;
     }
     Ok(command)
@@ -126,7 +126,7 @@ fn not_started(request: &SpawnRequest, error: &Error, now_ms: u64) -> ExitRecord
             format!("working directory {} does not exist", request.work_dir),
         ),
         Some(Errno::NOENT) if Path::new(program).exists() => {
-            let name = script::missing_interpreter(Path::new(program));
+            let name = shebang::missing_interpreter(Path::new(program));
             let name = name.map(|name| format!(": {name}")).unwrap_or_default();
             let what = "the interpreter named in its first line does not exist";
             let reason = format!("cannot run {program}: {what}{name}");

@@ -5,9 +5,9 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::keeper::journal::Records;
 use crate::keeper::orphans;
 use crate::keeper::protocol::{self, PROTOCOL_VERSION, Reply, Request};
-use crate::keeper::records::Records;
 use crate::keeper::server::{KeeperError, lock};
 use crate::layout::Layout;
 

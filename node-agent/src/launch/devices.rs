@@ -7,7 +7,7 @@ use berth_types::Isolation;
 
 use crate::cgroup::tree::DEVICE_FILTER;
 use crate::config::Config;
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
 use crate::launch::accounts::Accounts;
 use crate::task::directories::entries;
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
-use berth_proto::run::JOB_TLS;
+use berth_proto::env_vars::JOB_TLS;
 use berth_tls::{AUTHORITY, IDENTITY};
 use berth_types::TaskSecret;
 

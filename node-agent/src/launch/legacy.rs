@@ -3,7 +3,7 @@
 //! Their generated scripts need nothing here: they run as the commands that they are.
 
 use berth_agent_protocol::LaunchTask;
-use berth_proto::{run, step};
+use berth_proto::{env_vars, step};
 use berth_types::{Origin, Terminal};
 
 /// The task's origin, from its fields or else from its variables.
@@ -11,23 +11,23 @@ pub(crate) fn origin(launch: &LaunchTask) -> Origin {
     let mut origin = launch.origin.as_deref().cloned().unwrap_or_default();
     let variable = |name| launch.env.get(name);
     if origin.directory.is_empty() {
-        origin.directory = variable(run::DIRECTORY).cloned().unwrap_or_default();
+        origin.directory = variable(env_vars::DIRECTORY).cloned().unwrap_or_default();
     }
     // A job file that sets this variable has always won over the submitter's own umask.
-    let umask = variable(run::UMASK).and_then(|text| u32::from_str_radix(text, 8).ok());
+    let umask = variable(env_vars::UMASK).and_then(|text| u32::from_str_radix(text, 8).ok());
     origin.umask = umask.or(origin.umask);
     if asks_for_input_port(launch) {
         origin.input.get_or_insert_with(|| step::INPUT_ID.into());
     }
     if origin.terminal.is_none() {
-        origin.terminal = variable(run::TERMINAL).map(|text| terminal(text));
+        origin.terminal = variable(env_vars::TERMINAL).map(|text| terminal(text));
     }
     origin
 }
 
 /// True if the task's caller may send input the old way: see [`crate::attach::legacy_input`].
 pub(crate) fn asks_for_input_port(launch: &LaunchTask) -> bool {
-    launch.env.contains_key(run::INPUT)
+    launch.env.contains_key(env_vars::INPUT)
 }
 
 /// From `ID ROWS COLUMNS`.

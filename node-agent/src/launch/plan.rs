@@ -10,17 +10,17 @@ use std::time::Duration;
 use berth_agent_core::env::{LocalEnv, open_gpus, seen_gpus, task_env};
 use berth_agent_core::{PrepareFault, Prepared};
 use berth_agent_protocol::LaunchTask;
-use berth_proto::{run, step};
+use berth_proto::{env_vars, step};
 use berth_types::{Origin, Rank, Recipients, TaskKey, Terminal};
 
 use super::accounts::login_env;
 use super::bash::{self, Bash};
 use super::container::{Container, IMAGE_PATH};
-use super::cores::Cores;
+use super::cpu_affinity::Cores;
 use super::program::{NOT_FOUND, NotRunnable};
 use super::setup::{BERTH_INSIDE, secret_variables};
 use super::{legacy, python, slurm};
-use crate::entry::relay;
+use crate::exec_setup::trampoline;
 use crate::keeper::protocol::SpawnRequest;
 use crate::layout::Layout;
 use crate::task::manifest::{InputStep, TaskManifest};
@@ -198,7 +198,7 @@ impl Plan {
             entry: self.needs_manifest.then_some(self.manifest.entry),
         };
         match self.stdin {
-            Stdin::Step(_) => relay::through(&node.program, &node.layout, request, true),
+            Stdin::Step(_) => trampoline::through(&node.program, &node.layout, request, true),
             Stdin::Null | Stdin::Terminal(_) => request,
         }
     }
@@ -271,7 +271,11 @@ fn supervised(
 ) -> (Vec<String>, Option<String>) {
     let command = slurm::command(launch, layout)
         .unwrap_or_else(|| bash::command(&python::keep_hooks(&launch.command, env), bash));
-    let Some(watch) = launch.watch.as_ref().filter(|_| !run::only_waits(launch)) else {
+    let Some(watch) = launch
+        .watch
+        .as_ref()
+        .filter(|_| !env_vars::only_waits(launch))
+    else {
         return (command, None);
     };
     let node = launch.node_names.get(launch.node_rank as usize);
@@ -311,8 +315,8 @@ fn environment(
         etc_hosts: found.etc_hosts.clone(),
     };
     let mut env = task_env(launch, &local);
-    env.retain(|name, _| name != run::INPUT && name != run::TERMINAL);
-    run::publish(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
+    env.retain(|name, _| name != env_vars::INPUT && name != env_vars::TERMINAL);
+    env_vars::publish(origin, &launch.work_dir, launch.watch.as_deref(), &mut env);
     if node.render_nodes.is_some() {
         env.insert(
             "ROCR_VISIBLE_DEVICES".into(),

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use berth_types::{Account, Epoch, GpuShare, JobId, MILLI, Watch};
 
 use super::*;
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
 use crate::launch::container::{Container, Kind, Runtime};
 
 const SUPERVISOR: &str = "python3 -I -S /d/python/watch/berth_supervisor.py";

@@ -14,11 +14,11 @@ use berth_types::{Account, JobId, TaskKey};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
-use crate::acting::acting;
 use crate::attach::legacy_input;
 use crate::cache::NodeCache;
 use crate::checkpoint::copies::Copies;
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
+use crate::impersonate::acting;
 use crate::keeper::protocol::SpawnRequest;
 use crate::launch::accounts::Accounts;
 use crate::launch::bash::{self, Bash};

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::launch::script;
+use crate::launch::shebang;
 
 /// Where there is no other `PATH`.
 pub(crate) const DEFAULT_PATH: &str =
@@ -74,7 +74,7 @@ fn kind(file: &Path) -> Kind {
         Ok(metadata) if metadata.permissions().mode() & 0o111 == 0 => {
             Kind::NotExecutable("it is not executable (chmod +x)")
         }
-        Ok(_) => match script::fault(file) {
+        Ok(_) => match shebang::fault(file) {
             Some(why) => Kind::NotExecutable(why),
             None => Kind::Program,
         },

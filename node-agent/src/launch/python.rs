@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
-use berth_proto::run::PROGRESS;
+use berth_proto::env_vars::PROGRESS;
 use berth_types::{GpuBinding, Watch, shell_words};
 
 macro_rules! files {

@@ -8,7 +8,7 @@ use berth_types::{Image, Mount, Setup};
 use rustix::fs::Access;
 use rustix::process::{getegid, geteuid};
 
-use crate::acting::acting;
+use crate::impersonate::acting;
 use crate::launch::container::{self, Container};
 use crate::launch::job_certificate;
 use crate::launch::legacy;
@@ -241,7 +241,7 @@ pub(crate) fn secret_variables(launch: &LaunchTask) -> Result<Vec<(String, Strin
             &secret.name,
             secret.value.clone().map_err(PrepareFault::of_job)?,
         );
-        if name == berth_types::script::PARCEL {
+        if name == berth_types::slurm_job::PARCEL {
             continue;
         }
         if let Some(fault) = berth_types::secret::variable_fault("secrets", name) {

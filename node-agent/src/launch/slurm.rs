@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use berth_agent_protocol::LaunchTask;
 use berth_proto::v1::Parcel;
 use berth_types::TaskKey;
-use berth_types::script::{LOGIN_VARIABLE, PARCEL, SCRIPT_FILE, SLURM_COMMANDS, TASKS_COMMAND};
+use berth_types::slurm_job::{LOGIN_VARIABLE, PARCEL, SCRIPT_FILE, SLURM_COMMANDS, TASKS_COMMAND};
 
 use super::plan::{Env, NodeFacts};
 use super::setup::BERTH_INSIDE;

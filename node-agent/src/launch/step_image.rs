@@ -16,7 +16,7 @@ use super::plan::Env;
 use super::prepare::{Preparer, of_directory};
 use super::setup::BERTH_INSIDE;
 use super::slurm;
-use crate::acting::acting;
+use crate::impersonate::acting;
 use crate::task::manifest::TaskManifest;
 use crate::task::{directories, mounts};
 
@@ -88,7 +88,7 @@ impl Preparer {
         .map_err(of_node)?;
         let mut mounts = mounts.map_err(|fault| fault.to_string())?;
         let berth = self.berth.as_deref().filter(|_| !wanted.loads_libraries);
-        mounts.extend(berth.into_iter().flat_map(super::libc::mounts));
+        mounts.extend(berth.into_iter().flat_map(super::host_libc::mounts));
         Ok(Some(Container {
             mounts,
             ..container

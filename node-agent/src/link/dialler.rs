@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::daemon::event::{Event, EventSender};
-use crate::link::complaint::Complaint;
+use crate::link::outage_log::Complaint;
 
 /// Messages to a master that may wait; a master that takes none of so many is given up.
 const OUTBOX: usize = 1_024;

@@ -1,7 +1,7 @@
 //! The link to the masters: finding the leader, keeping one stream open, and what must be remembered of them across restarts.
 
-pub(crate) mod complaint;
-pub(crate) mod configured;
+pub(crate) mod config_reload;
 pub(crate) mod dialler;
 pub(crate) mod fence_file;
 pub(crate) mod masters_file;
+pub(crate) mod outage_log;

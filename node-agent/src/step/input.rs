@@ -24,9 +24,9 @@ use tokio::net::UnixListener;
 use tokio::net::unix::pipe::Sender;
 use tokio::time::{Instant, sleep_until};
 
-use super::readers::blocked_on;
-use super::talk::{Caller, is_trusted, next};
-use crate::entry::Entry;
+use super::connection::{Caller, is_trusted, next};
+use super::pipe_readers::blocked_on;
+use crate::exec_setup::Entry;
 use crate::layout::INPUT_SOCKET;
 
 /// This binary, also after an upgrade has replaced its file, and where the account could not reach it.

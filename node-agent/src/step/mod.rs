@@ -10,12 +10,12 @@
 //!
 //! A task's standard [`input`] is a step that takes input and prints nothing.
 
+mod connection;
 pub mod input;
 pub(crate) mod leader;
+mod pipe_readers;
 mod program;
-mod readers;
 mod serve;
-mod talk;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -76,7 +76,7 @@ impl Order {
                 command = container::SHELL.map(String::from).into();
             }
             let path = env.get("PATH").map_or("", String::as_str);
-            command = crate::launch::libc::command(command, &image.mounts, path);
+            command = crate::launch::host_libc::command(command, &image.mounts, path);
             let is_inside = image
                 .mounts
                 .iter()

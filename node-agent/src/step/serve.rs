@@ -14,8 +14,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
+use super::connection::{Caller, is_trusted, next};
 use super::program::{End, News, Order, Program, Told};
-use super::talk::{Caller, is_trusted, next};
 use super::{Options, leader};
 
 /// How long output may follow the program's end: others may have its files open.

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-use crate::acting::{acting, open_plain};
 use crate::attach::legacy_input::InputAddress;
+use crate::impersonate::{acting, open_plain};
 use crate::layout::Layout;
 use crate::task::manifest::TaskManifest;
 use crate::task::output;

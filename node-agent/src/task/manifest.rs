@@ -10,8 +10,8 @@ use std::path::Path;
 use berth_types::{Account, Epoch, JobId, TaskKey};
 use serde::{Deserialize, Serialize};
 
-use crate::acting::{acting, append_to};
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
+use crate::impersonate::{acting, append_to};
 use crate::launch::container::Container;
 use crate::layout::Layout;
 

@@ -1,6 +1,7 @@
 //! What the agent keeps and does for a task once it is accepted: its directories, logs, socket and signals.
 
 pub(crate) mod directories;
+mod limit_warning;
 pub(crate) mod logs;
 pub(crate) mod manifest;
 pub(crate) mod mounts;
@@ -12,4 +13,3 @@ pub(crate) mod signals;
 pub(crate) mod socket;
 pub(crate) mod stacks;
 pub(crate) mod usage;
-mod warn;

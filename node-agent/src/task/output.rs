@@ -8,12 +8,12 @@ use std::path::Path;
 use berth_agent_core::PrepareFault;
 use berth_agent_core::env::placeholders;
 use berth_agent_protocol::LaunchTask;
-use berth_types::pattern::Placeholders;
+use berth_types::output_pattern::Placeholders;
 use berth_types::{Setup, TaskKey};
 use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fgetxattr, fsetxattr, fstatvfs};
 use rustix::io::Errno;
 
-use crate::acting::{acting, append_to};
+use crate::impersonate::{acting, append_to};
 use crate::layout::Layout;
 use crate::task::manifest::TaskManifest;
 
@@ -30,7 +30,7 @@ pub(crate) fn open(
     manifest: &mut TaskManifest,
 ) -> Result<(), PrepareFault> {
     // Only the script writes there.
-    if launch.batch.is_some() && berth_proto::run::only_waits(launch) {
+    if launch.batch.is_some() && berth_proto::env_vars::only_waits(launch) {
         return Ok(());
     }
     let task = placeholders(launch);

@@ -9,7 +9,7 @@ use ignore::WalkBuilder;
 use ignore::gitignore::GitignoreBuilder;
 use tokio::sync::mpsc;
 
-use crate::acting::{acting, open_plain};
+use crate::impersonate::{acting, open_plain};
 use crate::task::manifest::TaskManifest;
 
 const PIECE_BYTES: usize = 64 << 10;

@@ -17,7 +17,7 @@ use berth_types::TaskKey;
 use super::directories::{self, PASSABLE, PRIVATE};
 use super::manifest::TaskManifest;
 use crate::config::Config;
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
 
 /// The variable that names the scratch directory.
 const VARIABLE: &str = "BERTH_SCRATCH";

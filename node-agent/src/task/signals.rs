@@ -5,12 +5,12 @@ use std::fs;
 use std::path::Path;
 
 use berth_agent_protocol::step::ID_VARIABLE;
-use berth_types::script::TASKS_COMMAND;
+use berth_types::slurm_job::TASKS_COMMAND;
 use berth_types::{Recipients, TaskKey};
 use rustix::process::{Pid, Signal, getpgid, kill_process};
 
+use super::limit_warning;
 use super::manifest::TaskManifest;
-use super::warn;
 use crate::keeper::orphans::{marked_task, processes_of};
 use crate::launch::slurm::script_file;
 use crate::layout::Layout;
@@ -31,7 +31,7 @@ pub(crate) fn before_limit(
             deliver(key, first, (number, to), layout);
             true
         }
-        None => warn::send(key, number, is_retry, layout),
+        None => limit_warning::send(key, number, is_retry, layout),
     }
 }
 
@@ -73,7 +73,8 @@ pub(crate) fn deliver(
         }
         // A task that runs no script is a step by itself.
         _ if manifest.warned.is_none() => {
-            !process.is_berth() && (warn::is_handled_by(process.pid, number) || is_of_srun(process))
+            !process.is_berth()
+                && (limit_warning::is_handled_by(process.pid, number) || is_of_srun(process))
         }
         Recipients::Steps => is_of_step(process),
         Recipients::Script => Some(process.pid) == script,

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use berth_agent_core::{Input, ReportedCheckpoint, TaskMessage};
 use berth_agent_protocol::Imports;
 use berth_agent_protocol::standby::MAX_RECIPE_BYTES;
-use berth_types::curves::{Figure, FigureReport};
+use berth_types::metric_series::{Figure, FigureReport};
 use berth_types::{BatchReport, CheckpointFile, Membership, StepTimes, TaskKey, TaskProgress};
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::entry::Entry;
+use crate::exec_setup::Entry;
 use crate::gpu::procfs::{parent_and_start, real_uid};
 use crate::keeper::orphans::marked_task;
 use crate::layout::Layout;

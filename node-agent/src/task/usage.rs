@@ -13,7 +13,7 @@ use berth_types::{HostUsage, TaskKey};
 use rustix::process::Pid;
 use tokio::task::JoinHandle;
 
-use crate::cgroup::place::Mount;
+use crate::cgroup::hierarchy::Mount;
 use crate::cgroup::tree::group_name;
 use crate::daemon::event::{Event, EventSender};
 use crate::gpu::procfs::{real_uid, state_and_on};

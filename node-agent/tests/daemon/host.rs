@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use berth_agent::cgroup::place::Mount;
+use berth_agent::cgroup::hierarchy::Mount;
 use berth_agent_protocol::TaskEvent;
 use berth_types::{Hook, HostReport, IsolationKind, TaskInventory};
 

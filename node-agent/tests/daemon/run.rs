@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_agent_protocol::{LaunchTask, TaskEvent};
 use berth_fake_host::mount::HangingMount;
-use berth_proto::run;
+use berth_proto::env_vars;
 use berth_proto::v1::input_client::InputClient;
 use berth_proto::v1::{InputPiece, LogStream, ReadLog};
 use berth_types::{TaskKey, Watch};
@@ -30,8 +30,8 @@ async fn a_task_starts_where_it_was_called_if_it_can() {
     let (found, lost) = (key(1, 1, 0), key(2, 1, 0));
     master
         .launch([
-            told(found, "pwd", run::DIRECTORY, here.to_str().unwrap()),
-            told(lost, "pwd", run::DIRECTORY, absent),
+            told(found, "pwd", env_vars::DIRECTORY, here.to_str().unwrap()),
+            told(lost, "pwd", env_vars::DIRECTORY, absent),
         ])
         .await;
     assert_eq!(master.ended(found).await.code, 0);
@@ -78,7 +78,9 @@ async fn sends_as_an_older_caller(config: &str) {
     let master = FakeMaster::start().await;
     let mut node = Node::start_with(&[&master.address], config);
     let task = key(1, 1, 0);
-    master.launch([told(task, "cat", run::INPUT, "1")]).await;
+    master
+        .launch([told(task, "cat", env_vars::INPUT, "1")])
+        .await;
     let (address, secret) = place(&master, task, 1).await;
     let piece = |offset, text: &'static str, last| InputPiece {
         secret: secret.clone(),

@@ -12,10 +12,10 @@
 //! - `largest` is the largest node in service; in the authors' simulator it is 128 CPUs and 8 GPUs.
 //! - There, scores are stretched to 0..100 over the nodes that fit before they are compared. That keeps their order.
 
-use berth_policy::packing::ask::Ask;
-use berth_policy::packing::fleet::Scale;
+use berth_policy::packing::cluster::Scale;
+use berth_policy::packing::node::Seat;
 use berth_policy::packing::packer::Rule;
-use berth_policy::packing::seat::Seat;
+use berth_policy::packing::request::Ask;
 
 /// Least left over.
 #[derive(Clone, Copy, Debug, Default)]

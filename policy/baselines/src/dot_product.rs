@@ -7,10 +7,10 @@
 //! Deviations: the largest node in service stands for the authors' 128 CPUs and 8 GPUs. Tetris itself prefers the larger
 //! dot product; what is reproduced here is the comparison's.
 
-use berth_policy::packing::ask::Ask;
-use berth_policy::packing::fleet::Scale;
+use berth_policy::packing::cluster::Scale;
+use berth_policy::packing::node::Seat;
 use berth_policy::packing::packer::Rule;
-use berth_policy::packing::seat::Seat;
+use berth_policy::packing::request::Ask;
 
 /// Least dot product of what is free with what is asked.
 #[derive(Clone, Copy, Debug, Default)]

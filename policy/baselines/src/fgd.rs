@@ -13,11 +13,11 @@
 //! - `F` is exact, in integers.
 
 use berth_planner::policy::View;
-use berth_policy::packing::ask::Ask;
-use berth_policy::packing::fleet::{Fleet, Scale};
+use berth_policy::packing::cluster::{Fleet, Scale};
 use berth_policy::packing::fragment::{self, Gauge};
+use berth_policy::packing::node::Seat;
 use berth_policy::packing::packer::Rule;
-use berth_policy::packing::seat::Seat;
+use berth_policy::packing::request::Ask;
 use berth_policy::packing::workload::{Typical, Workload};
 use berth_types::MILLI;
 use rand_chacha::ChaCha8Rng;

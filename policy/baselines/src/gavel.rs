@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_planner::insight::Configuration;
+use berth_planner::estimate::Configuration;
 use berth_planner::policy::{Backfill, Policy, Proposal, View};
 use berth_policy::fleet::{
     Cadence, Fleet, Managed, Order, Share, exchange, rest, seat, waits_for_others,

@@ -11,10 +11,10 @@
 //!
 //! Deviations: the largest node in service stands for the authors' 8 GPUs.
 
-use berth_policy::packing::ask::Ask;
-use berth_policy::packing::fleet::Scale;
+use berth_policy::packing::cluster::Scale;
+use berth_policy::packing::node::Seat;
 use berth_policy::packing::packer::Rule;
-use berth_policy::packing::seat::Seat;
+use berth_policy::packing::request::Ask;
 
 /// Like with like.
 #[derive(Clone, Copy, Debug, Default)]

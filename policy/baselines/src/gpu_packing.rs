@@ -7,10 +7,10 @@
 //! - GPUs in use suffice: 100 less a tenth of the percents left on those taken, at least 50;
 //! - a worker without GPUs: 0 everywhere.
 
-use berth_policy::packing::ask::Ask;
-use berth_policy::packing::fleet::Scale;
+use berth_policy::packing::cluster::Scale;
+use berth_policy::packing::node::Seat;
 use berth_policy::packing::packer::Rule;
-use berth_policy::packing::seat::Seat;
+use berth_policy::packing::request::Ask;
 use berth_types::MILLI;
 
 /// Used GPUs first, then used nodes.

@@ -3,10 +3,10 @@
 //! Source: the random placement that Weng et al. compare (USENIX ATC 2023, section 6.1): uniform over the nodes where the
 //! worker fits; a part of a GPU comes from any GPU that holds it, also uniformly.
 
-use berth_policy::packing::ask::Ask;
-use berth_policy::packing::fleet::Scale;
+use berth_policy::packing::cluster::Scale;
+use berth_policy::packing::node::Seat;
 use berth_policy::packing::packer::{Rule, Scored};
-use berth_policy::packing::seat::Seat;
+use berth_policy::packing::request::Ask;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng;
 

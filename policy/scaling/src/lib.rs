@@ -5,10 +5,11 @@
 //! Must not know: jobs, nodes, the log, how requests are routed.
 //!
 //! Start reading at [`autoscaler`], which takes what gateways count. It tells [`scaler`] what [`observer`] has seen, in replicas as
-//! [`capacity`] has measured them. [`twin`] has a fluid model for training, the baselines, and learning.
+//! [`capacity`] has measured them. [`fluid_model`] has a fluid model for training, the baselines, and learning.
 
 pub mod autoscaler;
 pub mod capacity;
+pub mod fluid_model;
 pub mod forecast;
 pub mod history;
 mod misses;
@@ -18,7 +19,6 @@ pub mod random;
 mod ridge;
 pub mod scaler;
 mod slots;
-pub mod twin;
 
 /// Requests are counted, and replicas decided, so often.
 pub const TICK_S: u64 = 10;

@@ -221,7 +221,8 @@ impl Policy for Autoscale {
     fn recall(&mut self, notes: &Notes) {
         if let Some(gaps) = &mut self.gaps {
             gaps.extend(
-                crate::notes::read(notes, POOLS).map(|(pool, known)| (pool.to_owned(), known)),
+                crate::learned_state::read(notes, POOLS)
+                    .map(|(pool, known)| (pool.to_owned(), known)),
             );
         }
         self.inner.recall(notes);
@@ -230,7 +231,7 @@ impl Policy for Autoscale {
     fn note(&mut self, news: &mut Vec<Note>) -> bool {
         for (pool, gaps) in self.gaps.iter_mut().flatten() {
             if gaps.take_news() {
-                news.push(crate::notes::write(POOLS, pool, gaps));
+                news.push(crate::learned_state::write(POOLS, pool, gaps));
             }
         }
         self.inner.note(news) || self.gaps.is_some()

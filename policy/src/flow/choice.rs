@@ -3,7 +3,7 @@
 use crate::fleet::{Candidate, Fleet, Limit, assign_from, undominated};
 
 use super::pinned;
-use super::worth::{Option_, Prospect};
+use super::utility::{Option_, Prospect};
 
 /// Worths become whole numbers for an exact search.
 const SCALE: f64 = 1e4;

@@ -16,9 +16,9 @@
 //! the load instead of following ranks, which change with every arrival and would move jobs for nothing.
 
 mod choice;
-mod hot;
-mod rules;
-mod worth;
+mod entitlements;
+mod throttling;
+mod utility;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,9 +35,9 @@ use crate::options::{NameError, Options};
 use crate::priors::Priors;
 
 pub use choice::{choose, choose_from};
-use hot::Hot;
+use throttling::Hot;
 
-pub use worth::{Option_, Prospect, Worth, crowd};
+pub use utility::{Option_, Prospect, Worth, crowd};
 
 /// Why a job waits that gets nothing.
 const WAITS: &str = "other jobs make more progress with these GPUs";
@@ -175,7 +175,7 @@ impl Flow {
             job.pinned |= !is_free(job.job);
         }
         self.hot.observe(&fleet.slowed, view.now_ms);
-        fleet.limits = rules::limits(&fleet, view);
+        fleet.limits = entitlements::limits(&fleet, view);
         let fleet = fleet.sparing(self.hot.spared());
         let prospects = self.worth.prospects(&fleet, view, &self.config);
         Some((fleet, prospects))

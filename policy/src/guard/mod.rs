@@ -13,7 +13,7 @@
 
 mod decision;
 mod merge;
-mod standing;
+mod stats;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::learned::{Artifact, Learned, Order, shipped};
 use crate::priors::Priors;
 use decision::{Asked, Considered, Decision};
-use standing::Standing;
+use stats::Standing;
 
 /// Whoever was late or panicked is not asked again for so long: a round that waits for nothing delays every start.
 const REST_MS: u64 = 600_000;

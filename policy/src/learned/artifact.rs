@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
+use super::feature_stats::Usual;
 use super::features::{COUNT, SCHEMA};
 use super::network::Network;
-use super::usual::Usual;
 
 /// Largest file that is read.
 const MAX_BYTES: usize = 2 << 20;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_planner::insight::Insights;
+use berth_planner::estimate::Insights;
 use berth_planner::policy::{Duty, View};
 use berth_planner::{Asked, Job};
 use berth_types::{AttemptPhase, JobId, MILLI, Sharing};
@@ -11,12 +11,12 @@ use imbl::ordmap::DiffItem;
 
 use super::durations::{Durations, Forecast, ForecastBasis, Kind, Left, span, start_of};
 use super::families::Families;
+use super::fifo_wait::Turn;
 use super::order::MOVES_EVERY_MS;
 use super::placement::Knowledge;
 use super::rank_cache::RankCache;
 use super::runtimes::PredictedEnds;
 use super::timers::Timers;
-use super::turn::Turn;
 use super::victims::Victims;
 use crate::changes::{Change, Changes};
 use crate::duration;

@@ -14,7 +14,7 @@ use berth_planner::{Job, Notes};
 use berth_types::RuntimeError;
 use serde::{Deserialize, Serialize};
 
-use crate::notes::{Memory, hash};
+use crate::learned_state::{Memory, hash};
 use crate::{duration, history};
 
 /// The subject of its notes.

@@ -9,7 +9,7 @@ use berth_planner::{Job, Notes};
 use berth_types::{Epoch, JobId, Progress, Usage};
 use serde::{Deserialize, Serialize};
 
-use crate::notes::{Memory, hash};
+use crate::learned_state::{Memory, hash};
 use crate::{duration, priors};
 
 /// The subjects of its notes.

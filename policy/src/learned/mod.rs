@@ -17,18 +17,18 @@ mod backlog;
 mod durations;
 pub mod explain;
 mod families;
+pub mod feature_stats;
 pub mod features;
+mod fifo_wait;
 pub mod network;
 mod order;
 pub mod placement;
 mod rank_cache;
 mod ranking;
 mod runtimes;
-mod starts;
+mod start_estimates;
 mod timers;
-mod turn;
 pub mod urgency;
-pub mod usual;
 mod victims;
 
 use berth_planner::policy::{
@@ -40,10 +40,10 @@ use berth_types::{JobId, MILLI};
 use rand_chacha::ChaCha8Rng;
 
 pub use artifact::{Artifact, ArtifactError, Card};
+pub use feature_stats::Usual;
 pub use network::Network;
 pub use order::Order;
 pub use placement::Placement;
-pub use usual::Usual;
 
 use crate::fleet::Fleet;
 use crate::flow::{Flow, FlowConfig, Prospect, carry_out, choose};
@@ -54,7 +54,7 @@ use backlog::Backlog;
 use network::MOST;
 pub(crate) use order::Weighed;
 use ranking::Ranking;
-use starts::Starts;
+use start_estimates::Starts;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use urgency::Scales;

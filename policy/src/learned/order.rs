@@ -3,8 +3,8 @@
 //! Jobs are taken by priority and then by urgency. One that does not fit may take the place of running jobs that have
 //! a lower priority, or are far less urgent and have saved. If there are none and it has waited long, the planner promises it a place.
 
+mod gpu_sharing;
 mod moves;
-mod pairs;
 mod placing;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +21,9 @@ use super::placement::Agent;
 use super::ranking::{Head, PATIENCE_S, Ranking, Tier, is_brief};
 use super::urgency::{Scales, Urgency};
 use super::victims::{self, Victims};
-use crate::clearing::{Claimant, Clearing, Scratch};
 use crate::duration;
 use crate::preempt::{MAX_PLACED, bundle, least};
+use crate::scratch_capacity::{Claimant, Clearing, Scratch};
 
 /// Most lines whose first job is found not to fit in a round. The planner goes through the others in their order.
 const MAX_BLOCKED: usize = 256;
@@ -102,7 +102,7 @@ struct Round<'v, 'r> {
     view: &'v View,
     ranking: Ranking<'v, 'r>,
     /// Running jobs that would take a guest, by workers and the GPUs of each; found when first needed.
-    hosts: Option<pairs::Hosts<'v>>,
+    hosts: Option<gpu_sharing::Hosts<'v>>,
     is_free: &'r dyn Fn(&Job) -> bool,
     scratch: Scratch<'v>,
     victims: Victims,

@@ -9,8 +9,8 @@
 
 use berth_planner::State;
 
-use super::fleet::Fleet;
-use super::seat::{Part, Seat};
+use super::cluster::Fleet;
+use super::node::{Part, Seat};
 use super::workload::Workload;
 
 /// A workload, prepared for nodes of given GPU models.

@@ -1,6 +1,6 @@
 //! `learned-packing`: the place whose loss costs the cluster least, by a learned measure of what nodes are still good for.
 //!
-//! What is free on a node is worth the weighted sum of its [`outlook`](super::outlook). A worker goes where that falls least or grows most,
+//! What is free on a node is worth the weighted sum of its [`features`](super::features). A worker goes where that falls least or grows most,
 //! and a part of a GPU to the GPU of that node with the best score. Scores are whole: places that are equal to a
 //! twenty-fifth of a GPU are equal, and the first of them wins, which keeps the rest of the cluster free.
 //!
@@ -14,11 +14,11 @@ use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::ask::Ask;
-use super::fleet::{Fleet, Scale};
-use super::outlook::{COUNT, NUMBERS, Outlook};
+use super::cluster::{Fleet, Scale};
+use super::features::{COUNT, NUMBERS, Outlook};
+use super::node::Seat;
 use super::packer::Rule;
-use super::seat::Seat;
+use super::request::Ask;
 use super::workload::Typical;
 use crate::options::{NameError, Options};
 
@@ -29,7 +29,7 @@ const FINENESS: f32 = 25.0;
 /// Score of a node without GPUs for a worker that needs none: beyond what any loss or gain of GPUs can come to.
 const NO_GPU_AT_STAKE: i32 = 1_000_000;
 
-/// What the numbers of an [`outlook`](super::outlook) are worth, in GPUs.
+/// What the numbers of an [`features`](super::features) are worth, in GPUs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Weights(pub [f32; COUNT]);
 

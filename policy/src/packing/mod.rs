@@ -6,15 +6,15 @@
 //! that Weng et al. compare in "Beware of Fragmentation: Scheduling GPU-Sharing Workloads with Fragmentation Gradient
 //! Descent" (USENIX ATC 2023), in `berth-baselines`, and [`learned`], which was trained to beat them.
 //!
-//! Start reading at [`packer`]; [`fleet`] is what rules look at.
+//! Start reading at [`packer`]; [`cluster`] is what rules look at.
 
-pub mod ask;
-pub mod fleet;
+pub mod cluster;
+pub mod features;
 pub mod fragment;
 pub mod learned;
-pub mod outlook;
+pub mod node;
 pub mod packer;
-pub mod seat;
+pub mod request;
 pub mod workload;
 
 pub use fragment::FragmentMeter;

@@ -18,9 +18,9 @@ use berth_types::{
 };
 use rand_chacha::ChaCha8Rng;
 
-use super::ask::Ask;
-use super::fleet::{Fleet, Scale};
-use super::seat::Seat;
+use super::cluster::{Fleet, Scale};
+use super::node::Seat;
+use super::request::Ask;
 
 /// Most jobs seated in one round: as many as a plan starts.
 const MAX_SEATED: usize = 512;

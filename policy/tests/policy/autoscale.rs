@@ -152,7 +152,7 @@ fn consolidation_wakes_at_the_break_even_time() {
     let mut round = |lab: &mut lab::Lab| {
         let mut view = lab.view();
         for job in lab.state.jobs.keys() {
-            let insight = berth_planner::insight::Insight {
+            let insight = berth_planner::estimate::Insight {
                 restart_ms: 5_000,
                 ..Default::default()
             };

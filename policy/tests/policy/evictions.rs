@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_baselines::by_name;
-use berth_planner::insight::{Configuration, Insight, Insights, Speed};
+use berth_planner::estimate::{Configuration, Insight, Insights, Speed};
 use berth_planner::policy::{Backfill, Policy, Proposal, Rest, View};
 use berth_planner::{Plan, PlanLimits, decide, plan};
 use berth_state::apply::{CommandResult, apply};

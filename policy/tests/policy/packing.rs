@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use berth_baselines::{BestFit, DotProduct, Fgd, GpuClustering, GpuPacking, Random};
 use berth_planner::View;
-use berth_planner::insight::Insights;
+use berth_planner::estimate::Insights;
 use berth_planner::policy::{Action, Policy, Proposal};
 use berth_planner::{Plan, PlanLimits, plan};
 use berth_policy::packing::{

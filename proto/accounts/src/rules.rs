@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use berth_config::Section;
 use berth_types::Account;
 
-use crate::directory::{self, Lock};
+use crate::nss::{self, Lock};
 
 /// Where Debian and Red Hat begin to number people.
 const MIN_UID: u32 = 1_000;
@@ -73,7 +73,7 @@ impl Rules {
     /// Why there is none.
     pub fn account_of(&self, user: &str) -> Result<Account, Refusal> {
         let name = self.name_of(user)?;
-        let found = directory::by_name(&name).map_err(|error| {
+        let found = nss::by_name(&name).map_err(|error| {
             Refusal::Unanswered(format!("the account `{name}` cannot be looked up: {error}"))
         })?;
         let account = found.ok_or_else(|| {
@@ -82,9 +82,7 @@ impl Rules {
                 "an admin makes it, or names another one for {user} in `account_rules.map`"
             );
             // A name service that is not up says the same.
-            match directory::remote_source(
-                &std::fs::read_to_string(directory::NSSWITCH).unwrap_or_default(),
-            ) {
+            match nss::remote_source(&std::fs::read_to_string(nss::NSSWITCH).unwrap_or_default()) {
                 Some(source) => {
                     Refusal::Unanswered(format!("{what}, or {source} does not answer: {hint}"))
                 }
@@ -101,7 +99,7 @@ impl Rules {
     /// Why this host cannot find out.
     pub fn groups_of(&self, user: &str) -> Result<Vec<String>, String> {
         match self.name_of(user) {
-            Ok(name) => directory::group_names(&name).map_err(|error| error.to_string()),
+            Ok(name) => nss::group_names(&name).map_err(|error| error.to_string()),
             Err(Refusal::Denied(_)) => Ok(Vec::new()),
             Err(Refusal::Unanswered(why)) => Err(why),
         }
@@ -116,7 +114,7 @@ impl Rules {
             name, uid, shell, ..
         } = account;
         let denied = |why: String| Err(Refusal::Denied(format!("the account `{name}` {why}")));
-        let lock = directory::lock_of(name);
+        let lock = nss::lock_of(name);
         let is_system = *uid < self.min_uid || NOBODY.contains(uid);
         let unless = "unless an admin names it in `account_rules.allow`";
         match lock {

@@ -398,7 +398,7 @@ pub enum TaskEvent {
     /// What the checks of a replica say: when that changes, and after each order to check it.
     Readiness(TaskKey, berth_types::Readiness),
     /// Figures that a process of a task has reported.
-    Figures(TaskKey, berth_types::curves::FigureReport),
+    Figures(TaskKey, berth_types::metric_series::FigureReport),
     /// A task can regroup: when it says so, and in each inventory.
     Membership(TaskKey, berth_types::Membership),
     /// What a task has imported: the same.

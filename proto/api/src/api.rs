@@ -239,7 +239,7 @@ pub enum Request {
         name: String,
     },
     /// Something about messages.
-    OrderMessages(berth_types::messages::MessageOrder),
+    OrderMessages(berth_types::notifications::MessageOrder),
     /// What a user has asked to be told of.
     GetSubscription {
         /// Who.
@@ -390,9 +390,9 @@ pub enum Response {
     /// To [`Request::ListHoldings`].
     Holdings(crate::views::Holdings),
     /// To [`Request::GetSubscription`].
-    Subscription(berth_types::messages::Subscription),
+    Subscription(berth_types::notifications::Subscription),
     /// To [`Request::ListMessages`].
-    Messages(Vec<berth_types::messages::Message>),
+    Messages(Vec<berth_types::notifications::Message>),
     /// To [`Request::ListWindows`].
     Windows(Vec<berth_types::Window>),
     /// To [`Request::ListPods`].

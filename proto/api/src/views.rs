@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::curves::Curves;
+use berth_types::metric_series::Curves;
 use berth_types::{Epoch, JobId, NodeId};
 use serde::{Deserialize, Serialize};
 

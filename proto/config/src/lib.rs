@@ -19,9 +19,9 @@
 //! PURE. Must not know which keys there are, or where a file lies. Start reading at [`Section`].
 
 mod document;
-mod nearest;
 mod section;
+mod suggest;
 
 pub use document::{Document, Located};
-pub use nearest::nearest;
 pub use section::Section;
+pub use suggest::nearest;

@@ -9,7 +9,7 @@ use berth_types::{Fault, units};
 use toml::de::{DeTable, DeValue};
 
 use crate::document::Notes;
-use crate::nearest;
+use crate::suggest;
 
 /// Enough of a text to recognise it.
 const SHOWN: usize = 40;

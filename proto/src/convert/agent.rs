@@ -10,7 +10,7 @@ use v1::task_state::{Inventory, Preparing, Running};
 
 use super::host::{hook_from, hook_to, short};
 use super::launch;
-use super::pace::{progress_from, progress_to};
+use super::progress::{progress_from, progress_to};
 use super::resizing;
 use super::security::role;
 use super::{DecodeError, list, required, wire};

@@ -1,7 +1,7 @@
 //! Jobs as Slurm has them: layouts, scripts, steps and signals.
 
 use berth_agent_protocol::Completion;
-use berth_types::script::RecordedOption;
+use berth_types::slurm_job::RecordedOption;
 use berth_types::{
     Amendment, Batch, BatchLaunch, Booking, ComponentNames, Delivery, Epoch, HeldFor, HostUsage,
     JobChange, JobId, JobUpdate, Layout, LimitSignal, Recipients, Requested, RequestedGroup,

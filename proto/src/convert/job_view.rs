@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_api::WhyView;
-use berth_types::curves::Figure;
+use berth_types::metric_series::Figure;
 use berth_types::{
     ArrayView, Element, ExpectedStart, JobBrief, JobId, JobSpec, JobState, JobView, NodeId,
     Outcome, Progress,

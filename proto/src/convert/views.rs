@@ -3,7 +3,7 @@
 use berth_agent_protocol::TaskEvent;
 use berth_api::views::{Holding, HoldingsRequest, JobName, NodeTiles, OverviewRequest};
 use berth_api::{Request, Response};
-use berth_types::curves::{Figure, FigureReport, Point};
+use berth_types::metric_series::{Figure, FigureReport, Point};
 use berth_types::{ApiError, JobId, NodeId, TaskKey};
 
 use super::response::unexpected;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::step::Ended;
 use berth_types::StepExit;
-use berth_types::script::TASKS_COMMAND;
+use berth_types::slurm_job::TASKS_COMMAND;
 
 use crate::{GRACE_MS, KILL, TERM};
 

@@ -5,20 +5,20 @@
 //!
 //! PURE. Must not know: any framework, job files, the log. `apply` never calls it, so its rules need no cluster version.
 
-mod check;
 mod job;
 mod launcher;
-mod misspelt;
 pub mod placeholder;
 mod prefix;
 mod resume;
 pub mod roles;
 mod shell;
+mod typos;
+mod validation;
 mod values;
 mod workflow;
 
-pub use check::{faults, needs_filling, unsplit, url_fault};
 pub use job::{Filled, Instance, PORT, fill, fill_view, pasted, with_port};
 pub use shell::{is_shell_text, shell_text};
+pub use validation::{faults, needs_filling, unsplit, url_fault};
 pub use values::{JOB_VARIABLES, MAX_FILLED_BYTES};
 pub use workflow::workflow_faults;

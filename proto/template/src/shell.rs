@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::misspelt::is_assigned;
 use crate::placeholder::{self, Placeholder, is_identifier, is_of_name};
+use crate::typos::is_assigned;
 use crate::values::Values;
 
 const SHELLS: [&str; 6] = ["sh", "bash", "dash", "ash", "ksh", "zsh"];

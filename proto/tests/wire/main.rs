@@ -2,5 +2,5 @@
 
 mod launches;
 mod malformed;
-mod parcels;
 mod roundtrip;
+mod script_payloads;

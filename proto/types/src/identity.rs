@@ -61,7 +61,7 @@ impl Role {
     /// The first cluster version whose masters know it.
     pub const fn since(self) -> u32 {
         match self {
-            Role::Gateway | Role::Page | Role::Bridge => crate::rules::RELEASE_0_3,
+            Role::Gateway | Role::Page | Role::Bridge => crate::job_rules::RELEASE_0_3,
             _ => 1,
         }
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::Fault;
-use crate::supply::is_sha256;
+use crate::job_inputs::is_sha256;
 
 /// Where an image without a registry comes from.
 pub const DOCKER_HUB: &str = "docker.io";

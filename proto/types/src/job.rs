@@ -263,7 +263,7 @@ pub struct JobSpec {
     pub service: Option<Arc<crate::ServiceSpec>>,
     /// What its owner is told of it; what they have asked for all their jobs if `None`.
     #[serde(default)]
-    pub notify: Option<Arc<crate::messages::Notify>>,
+    pub notify: Option<Arc<crate::notifications::Notify>>,
     /// Whether Berth may resize it unasked, as by lending it idle GPUs; only if it can regroup if `None`.
     #[serde(default)]
     pub borrow: Option<bool>,
@@ -434,9 +434,9 @@ impl JobSpec {
         match &self.batch {
             // Scripts name their jobs after models and directories.
             Some(batch) => {
-                let most = match version < crate::rules::RELEASE_0_3 {
+                let most = match version < crate::job_rules::RELEASE_0_3 {
                     true => MAX_NAME_LEN,
-                    false => crate::script::MAX_NOTE_BYTES,
+                    false => crate::slurm_job::MAX_NOTE_BYTES,
                 };
                 name_faults_up_to("name", &self.name.replace('/', "_"), most, &mut faults);
                 batch.faults(self, &mut faults);

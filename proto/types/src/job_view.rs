@@ -189,7 +189,7 @@ pub struct JobView {
     pub replica_of: Option<JobId>,
     /// The newest value of each figure that it has reported.
     #[serde(default)]
-    pub figures: BTreeMap<String, crate::curves::Figure>,
+    pub figures: BTreeMap<String, crate::metric_series::Figure>,
     /// When the policy expects it to start.
     #[serde(default)]
     pub expected: Option<ExpectedStart>,

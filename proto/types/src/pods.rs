@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::job::name_faults;
+use crate::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::node::MAX_GPUS;
-use crate::rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use crate::{Epoch, Fault, JobId, JobSpec, Layer, LostNodeRule, MILLI, RestartSpec, TaskKey};
 
 /// Most pods of one job.

@@ -136,9 +136,9 @@ impl QueueChange {
             self.fair_share.is_some(),
         ];
         if self.min_run_ms.or(self.max_delay_ms).is_some() {
-            crate::rules::GUARANTEES_SINCE
+            crate::job_rules::GUARANTEES_SINCE
         } else if of_0_3.contains(&true) {
-            crate::rules::RELEASE_0_3
+            crate::job_rules::RELEASE_0_3
         } else {
             3
         }
@@ -390,7 +390,7 @@ impl QueueTerms {
             faults.push(Fault::new("queue", what, hint));
         }
         faults.extend(self.too_high(name, spec));
-        let account = crate::allotment::account(spec);
+        let account = crate::slurm_env::account(spec);
         for (field, [allowed, denied], own, above) in [
             (
                 "account",

@@ -149,7 +149,7 @@ impl PolicyChange {
     /// The first cluster version whose masters know it.
     pub fn since(&self) -> u32 {
         match self {
-            PolicyChange::Try(_) | PolicyChange::Drop(_) => crate::rules::RELEASE_0_3,
+            PolicyChange::Try(_) | PolicyChange::Drop(_) => crate::job_rules::RELEASE_0_3,
             _ => 3,
         }
     }

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::allotment::USUAL_QOS;
 use crate::job::name_faults;
 use crate::limits::amount_faults;
 use crate::queue::MAX_WEIGHT;
+use crate::slurm_env::USUAL_QOS;
 use crate::team::EVERYBODY;
 use crate::{Fault, Qos, QueueRules, QueueTerms, Resource, Team};
 

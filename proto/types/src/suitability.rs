@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use crate::counted::NO_COUNTS;
+use crate::custom_resources::NO_COUNTS;
 use crate::{Admission, Counts, GroupSpec, JobSpec, Layer, MILLI, Needs, NodeSpec, Within};
 
 /// What a worker demands of its node, apart from free room.

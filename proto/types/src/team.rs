@@ -127,7 +127,7 @@ impl JobSpec {
     /// The name of its QOS.
     pub fn qos(&self) -> &str {
         match self.booked(|booking| &booking.qos) {
-            "" => crate::allotment::USUAL_QOS,
+            "" => crate::slurm_env::USUAL_QOS,
             name => name,
         }
     }

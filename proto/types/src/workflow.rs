@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::job::name_faults;
-use crate::rules::MAX_DEPENDENCIES;
+use crate::job_rules::MAX_DEPENDENCIES;
 use crate::{Fault, JobId, JobSpec, When};
 
 /// Most jobs of a workflow; an array counts as one.
@@ -89,7 +89,7 @@ impl Workflow {
     /// The first cluster version whose masters know all that it says.
     pub fn since(&self) -> u32 {
         let each = self.jobs.iter().map(|job| job.spec.since());
-        each.fold(crate::rules::RELEASE_0_3, u32::max)
+        each.fold(crate::job_rules::RELEASE_0_3, u32::max)
     }
 
     /// What its jobs have as [`StartRules::workflow`](crate::StartRules::workflow) when it is submitted under this key.

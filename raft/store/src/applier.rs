@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use crate::StoreError;
 use crate::engine::Engine;
-use crate::image::Image;
+use crate::log_table::Image;
 use crate::record::BatchRecord;
 
 /// Groups of batches that may wait. The writer waits when there are more: a bound on memory.

@@ -23,7 +23,6 @@
 //! Start reading at [`open`], then [`LogStore`] and `store.rs`.
 
 mod acked;
-mod adopt;
 mod applier;
 mod backup;
 mod changelog;
@@ -34,8 +33,9 @@ mod file;
 mod frame;
 mod history;
 mod identity;
-mod image;
 mod journal;
+mod log_table;
+mod migrate;
 mod open;
 mod options;
 mod record;

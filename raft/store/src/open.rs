@@ -13,14 +13,14 @@ use crate::durable_sled::{self, DurableSled};
 use crate::engine::Engine;
 use crate::history::EngineHistory;
 use crate::identity::{self, Identity};
-use crate::image::Image;
 use crate::journal::{self, Journal, Scan};
+use crate::log_table::Image;
 use crate::options::{Backend, StoreOptions};
 use crate::record::JournalRecord;
 use crate::redb_engine::{self, RedbEngine};
 use crate::sled_engine;
 use crate::store::{Store, note_acked};
-use crate::{HistoryStore, LogStore, StoreError, adopt, changelog, file, snapshot_file};
+use crate::{HistoryStore, LogStore, StoreError, changelog, file, migrate, snapshot_file};
 
 /// Opens the store in `dir`, making a new one in an empty or missing directory. A new store is [`Recovered::is_blank`].
 /// Both handles must be dropped before the directory can be opened again.
@@ -64,7 +64,7 @@ fn renew(
     options: &StoreOptions,
 ) -> Result<(), StoreError> {
     if found.version < now.version {
-        adopt::adopt(dir, options.cache_bytes, options.member)?;
+        migrate::adopt(dir, options.cache_bytes, options.member)?;
     }
     let renewed = Identity {
         cluster: found.cluster.clone().or_else(|| now.cluster.clone()),

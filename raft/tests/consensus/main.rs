@@ -2,5 +2,5 @@
 #![allow(clippy::unwrap_used)] // helpers of tests fail as tests do
 
 mod cluster;
-mod happy;
+mod happy_path;
 mod messages;

@@ -2,5 +2,5 @@
 
 pub(crate) mod blocked;
 pub(crate) mod predicted;
-pub(crate) mod promise;
 pub(crate) mod release;
+pub(crate) mod reservation;

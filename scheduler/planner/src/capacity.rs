@@ -8,26 +8,26 @@
 pub(crate) mod cache;
 pub(crate) mod class;
 pub(crate) mod domains;
+pub(crate) mod free;
 pub(crate) mod memory;
 pub(crate) mod models;
-mod requests;
-pub(crate) mod room;
-pub(crate) mod seat;
+pub(crate) mod node;
+mod request_cache;
 pub(crate) mod shape;
 pub(crate) mod what_if;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::counted::NO_COUNTS;
+use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{Epoch, GroupSpec, JobId, NodeId, TaskPlacement};
 
 use crate::capacity::class::{Class, ClassKey, links};
 use crate::capacity::domains::Domains;
+use crate::capacity::free::{Amounts, Claim, Look, Room, bytes};
 use crate::capacity::models::Models;
-use crate::capacity::requests::Requests;
-use crate::capacity::room::{Amounts, Claim, Look, Room, bytes};
-use crate::capacity::seat::{Access, PortRange, Seat};
+use crate::capacity::node::{Access, PortRange, Seat};
+use crate::capacity::request_cache::Requests;
 use berth_state::{Node, State};
 
 /// Which promises a job may borrow from, because it ends before they fall due. One bit per promise.

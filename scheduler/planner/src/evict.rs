@@ -1,7 +1,7 @@
 //! Evictions: only inside a bundle whose starts are proven to fit once the evicted are gone.
 
 mod bypass;
-pub(crate) mod price;
+pub(crate) mod cost;
 pub(crate) mod reclaim;
 
 use std::cmp::Reverse;

@@ -3,7 +3,7 @@
 //! Each has at most one entry for a job. An entry is a function of the job's record and the time, and says until when it holds, so
 //! an index that has followed many views equals one that is built from the last. None is built before it is first read.
 
-mod holdings;
+mod allocations;
 pub(crate) mod pending;
 mod shortest;
 
@@ -18,7 +18,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
 use crate::backfill::release::{self, Trust, When};
-use holdings::{Holdings, Share};
+use allocations::{Holdings, Share};
 use pending::PendingIndex;
 pub(crate) use shortest::Length;
 use shortest::Shortest;

@@ -8,72 +8,72 @@
 //! ```text
 //! reservations that are ready -> drains, sizes asked for -> the proposal in order -> loans -> Plan
 //!                                                             |  fits: a bundle
-//!                                                             |  first that does not: a promise (see `backfill/promise.rs`)
+//!                                                             |  first that does not: a promise (see `backfill/reservation.rs`)
 //!                                                             `  behind it: only what does not delay the promise
 //! ```
 //!
 //! Start reading at `round.rs` (the walk), then `capacity.rs` (what is free), `place.rs` (where a job goes) and
-//! `backfill/promise.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is, with `teams.rs`. `guarantees.rs`
+//! `backfill/reservation.rs` (why a large gang never starves). Where queues have rules, `queues.rs` says whose turn it is, with `teams.rs`. `guarantees.rs`
 //! lists what no policy can break. [`why()`] explains one job to people.
 
+pub mod estimate;
 pub mod goodput;
-pub mod insight;
 pub mod policy;
 
 mod backfill;
+mod background;
 mod capacity;
 mod evict;
 mod explain;
+mod gpu_sharing;
 mod guarantees;
 mod index;
+mod node_reservations;
 mod place;
 mod queues;
 mod resize;
-mod review;
 mod round;
-mod share;
 mod start;
 mod teams;
-mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng;
 
+use crate::background::{Omitted, Reviews};
 use crate::policy::{Foreseen, Note, Policy, Verdict};
-use crate::review::{Omitted, Reviews};
 use berth_state::command::Bundle;
 
 pub use policy::{Action, Backfill, Pool, Proposal, Rest, View};
 
 pub use backfill::predicted::RuntimePredictions;
+pub use background::{LARGE_CLUSTER, Review, ReviewRequest, Reviewer};
 pub use capacity::cache::CapacityCache;
 pub use capacity::models::GpuModel;
 pub use capacity::shape::{Shape, ShapeId, Shapes};
 pub use capacity::what_if::WhatIf;
 pub use capacity::{Capacity, Leeway};
-pub use evict::price::{lost_gpu_ms, resize_ms, start_ms, would_lose};
+pub use evict::cost::{lost_gpu_ms, resize_ms, start_ms, would_lose};
 pub use evict::{held, is_evictable};
 pub use explain::reason::{WaitCode, WaitReason};
 pub use explain::why::{WhyParts, why};
+pub use gpu_sharing::place_beside;
 pub use guarantees::preemption::{Ground, Preemptions, can_restart, can_wait, may_preempt};
 pub use guarantees::size::{kept_size, may_resize};
 pub use index::JobIndex;
-pub use place::elsewhere::Elsewhere;
-pub use place::offers::{
+pub use node_reservations::barring;
+pub use place::candidates::{
     Choice, Declined, Hardware, MAX_DECLINED, Offer, OfferSearch, Offers, Placer, Supply, Suspects,
     may_avoid_models,
 };
+pub use place::failover::Elsewhere;
 pub use place::relocate::relocate;
 pub use place::spare::{Spare, free_places, spare_places};
 pub use place::{Placed, largest, place};
 pub use queues::order::{QueueOrder, arrange};
-pub use review::{LARGE_CLUSTER, Review, ReviewRequest, Reviewer};
-pub use share::place_beside;
-pub use windows::barring;
 
 /// What a view shows of the replicated state. Policies name nothing else of it.
 pub use berth_state::{

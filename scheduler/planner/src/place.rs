@@ -6,25 +6,25 @@
 //!
 //! For one group this is complete: it finds a place if there is one. Several groups are seated one after the other,
 //! the largest workers first; if that fails, the group that the fewest nodes suit first; if that fails, too, a
-//! [`search`](crate::place::search) decides that goes back, and so finds a place if there is one, within its bound. Ranks
+//! [`backtracking`](crate::place::backtracking) decides that goes back, and so finds a place if there is one, within its bound. Ranks
 //! follow the spec's order whatever the order of seating.
 
-pub(crate) mod elsewhere;
+pub(crate) mod backtracking;
+pub(crate) mod candidates;
+pub(crate) mod failover;
 pub(crate) mod gpu_pick;
+pub(crate) mod greedy;
 pub(crate) mod locality;
-pub(crate) mod offers;
 pub(crate) mod relocate;
-pub(crate) mod search;
 pub(crate) mod slots;
 pub(crate) mod spare;
-pub(crate) mod trial;
 
 use berth_types::{Layer, MILLI, Rank, TaskPlacement};
 
 use crate::capacity::shape::{GpuMatch, Shape};
 use crate::capacity::{Capacity, Leeway};
-use crate::place::search::search;
-use crate::place::trial::{Trial, Workers};
+use crate::place::backtracking::search;
+use crate::place::greedy::{Trial, Workers};
 
 /// Places for a job.
 #[derive(Clone, Debug, PartialEq, Eq)]

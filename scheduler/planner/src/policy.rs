@@ -11,7 +11,7 @@ use std::sync::Arc;
 use berth_types::{ExpectedStart, JobId, NodeId, NodeSpec, TaskPlacement};
 use rand_chacha::ChaCha8Rng;
 
-use crate::insight::Insights;
+use crate::estimate::Insights;
 use crate::{GpuModel, Placer, RuntimePredictions};
 use berth_state::health::Telemetry;
 use berth_state::{Notes, State};

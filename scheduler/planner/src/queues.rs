@@ -3,16 +3,16 @@
 //! - **Limit.** A start that would take a queue above it waits, whatever is free.
 //! - **Turn.** Queues whose next job stays within their quota go first. Among them, and among those that borrow, the one
 //!   goes first that has had least for its weight: what it holds now, and what it has held on average.
-//! - **Users.** A queue may limit each of its [`users`]. Its [`lane`] lets the one go first who has had least.
+//! - **Users.** A queue may limit each of its [`users`]. Its [`team_queue`] lets the one go first who has had least.
 //!
 //! Each team has its own lane in a queue. Without teams, and without rules for any queue, there is one lane for all.
 
-mod choice;
 pub(crate) mod depth;
-pub(crate) mod lane;
+mod multi_queue;
 pub(crate) mod order;
+pub(crate) mod team_queue;
 pub(crate) mod tournament;
-pub(crate) mod turns;
+pub(crate) mod traversal;
 pub(crate) mod usage;
 mod users;
 

@@ -9,7 +9,8 @@ use berth_state::{Job, milligpu_of};
 use berth_types::{JobId, JobSpec, TaskPlacement, TeamId};
 
 use crate::backfill::predicted::RuntimePredictions;
-use crate::backfill::promise::Promise;
+use crate::backfill::reservation::Promise;
+use crate::background::Omitted;
 use crate::capacity::cache::CapacityCache;
 use crate::capacity::memory::MostMemory;
 use crate::capacity::shape::{ShapeId, Shapes};
@@ -21,10 +22,9 @@ use crate::index::pending::{LineRef, PendingLane};
 use crate::place::Placed;
 use crate::policy::{Action, ByPriority, Proposal, ProposedBundle, View};
 use crate::queues::depth::QuickPass;
-use crate::queues::lane::is_start;
+use crate::queues::team_queue::is_start;
 use crate::queues::usage::weight;
 use crate::queues::{QueueIndex, Queues, own_milligpu};
-use crate::review::Omitted;
 use crate::teams::limits::TeamMemo;
 use crate::{
     Choice, Declined, GpuModel, IDLE_PAUSE_MS, JobIndex, Placer, Plan, PlanLimits, Preemptions,
@@ -342,7 +342,7 @@ impl<'a> Round<'a> {
             return None;
         }
         let spec = state.next_spec(record);
-        if let Some(reason) = crate::windows::awaited(state, spec, self.view.now_ms)
+        if let Some(reason) = crate::node_reservations::awaited(state, spec, self.view.now_ms)
             .or_else(|| self.queues.at_user_limit(spec))
         {
             self.turn_away(record, reason);

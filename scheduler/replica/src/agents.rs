@@ -18,26 +18,26 @@
 //! (how their tasks get on), `usage` (what they use), `readiness` (whether replicas serve), `generations` (attempts that regroup),
 //! `standbys` (what nodes make ready), `speculation` (copies of tasks that take long), `verdict` (what the state says of their tasks).
 
-mod copies;
+mod checkpoint_copies;
+mod checkpoint_intervals;
 mod directives;
 mod epilogs;
-mod figures;
+mod eviction_notices;
 mod generations;
 mod health;
 mod host;
-mod intervals;
-mod namesakes;
-mod notices;
+mod liveness;
+mod metrics;
+mod name_conflicts;
 mod orphans;
-mod pace;
-mod pods;
+mod pod_usage;
 mod readiness;
 mod reports;
 mod session;
-mod silence;
 mod speculation;
 mod standbys;
-mod standing;
+mod step_rate;
+mod task_validity;
 mod timers;
 mod usage;
 mod view;
@@ -48,21 +48,21 @@ use std::sync::Arc;
 use berth_types::{JobId, NodeId, Progress, TaskInventory, TaskKey};
 use imbl::OrdMap;
 
-use berth_planner::insight::{Insights, Reported};
+use berth_planner::estimate::{Insights, Reported};
 use berth_state::command::{Command, CopyNote};
 use berth_state::health::{Telemetry, Watch};
 use berth_state::{Changes, State};
-use copies::Copying;
-use intervals::Intervals;
-use notices::Notices;
-use pace::Paces;
+use checkpoint_copies::Copying;
+use checkpoint_intervals::Intervals;
+use eviction_notices::Notices;
+use liveness::Patience;
 pub(super) use session::Hello;
 use session::Session;
-use silence::Patience;
+use step_rate::Paces;
 use timers::Timers;
 
+pub(super) use eviction_notices::saves_first;
 pub(super) use host::{by_operator, is_by_check};
-pub(super) use notices::saves_first;
 pub(super) use view::AgentsView;
 
 /// Keeps a command well below the size of an entry.
@@ -93,8 +93,8 @@ pub(super) struct Agents {
     /// The nodes that run the epilog of a job's current attempt.
     epilogs: OrdMap<JobId, imbl::OrdSet<NodeId>>,
     meters: OrdMap<JobId, Arc<usage::Meter>>,
-    tenants: BTreeMap<NodeId, BTreeMap<u16, pods::Tenant>>,
-    figures: figures::Figures,
+    tenants: BTreeMap<NodeId, BTreeMap<u16, pod_usage::Tenant>>,
+    figures: metrics::Figures,
     /// What GPUs showed before, to see what changes.
     watches: BTreeMap<NodeId, Watch>,
     telemetry: Telemetry,
@@ -108,7 +108,7 @@ pub(super) struct Agents {
     census: orphans::Census,
     generations: generations::Generations,
     standbys: standbys::Standbys,
-    namesakes: namesakes::Namesakes,
+    namesakes: name_conflicts::Namesakes,
     /// When each kind of warning about a node was last proposed.
     warned_ms: BTreeMap<(NodeId, &'static str), u64>,
     /// When reboots were last looked at.

@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use berth_api::{Request, Response};
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::pods::PodStep;
-use berth_types::rules::RELEASE_0_3;
 use berth_types::{ApiError, ErrorKind, MasterId};
 
 use super::leader::Leader;
@@ -317,13 +317,15 @@ fn since(request: &Request) -> u32 {
         Request::ChangeJob { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
         Request::SetQueue { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
         Request::ChangePolicy { change, .. } if change.since() >= RELEASE_0_3 => change.since(),
-        Request::SetWindow(window) if window.repeat_ms > 0 => berth_types::rules::REQUESTS_SINCE,
+        Request::SetWindow(window) if window.repeat_ms > 0 => {
+            berth_types::job_rules::REQUESTS_SINCE
+        }
         Request::RecordReplay(_)
         | Request::ChangeNode { .. }
         | Request::GetConfig
         | Request::ApplyConfig { .. }
         | Request::ListTeams
-        | Request::GetTeamUsage { .. } => berth_types::rules::REQUESTS_SINCE,
+        | Request::GetTeamUsage { .. } => berth_types::job_rules::REQUESTS_SINCE,
         Request::ChangeSecret(_)
         | Request::ListSecrets { .. }
         | Request::RecordSupply(_)
@@ -493,7 +495,7 @@ impl Replica {
             let is_too_new = self.raft.leader().is_some() && !self.can_tell(&call.request);
             let response = match self.lead.is_some() || is_too_new {
                 true if let Request::RemoveMaster { id } = call.request => {
-                    super::members::leader_is_leaving(id)
+                    super::membership::leader_is_leaving(id)
                 }
                 true => not_upgraded(),
                 false => unavailable("NO_LEADER", "no leader could be reached in time"),

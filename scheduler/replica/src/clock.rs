@@ -15,7 +15,7 @@ use berth_raft::Raft;
 use berth_types::MasterId;
 
 use super::leader::Leader;
-use super::members::hand_over;
+use super::membership::hand_over;
 use super::{Effect, PeerMessage, Replica};
 use berth_state::apply::EARLIEST_MS;
 use berth_state::command::{Command, GUARANTEES_SINCE};

@@ -1,14 +1,14 @@
 //! From calls to commands, and from their results to answers.
 
-mod changes;
-mod kinds;
+mod job_changes;
+mod job_kinds;
 
 use berth_api::{Request, Response};
 use berth_state::apply::{CommandResult, Rejection};
 use berth_state::command::{Command, JobOrder, PolicyOrder, ServiceOrder};
 use berth_types::{AdminChange, ApiError, JobChange, JobId, NodeId, Role};
 
-use self::changes::{change_text, changed_text};
+use self::job_changes::{change_text, changed_text};
 use crate::agents::by_operator;
 use crate::errors::{no_such_node, unknown_job};
 use crate::leader::Leader;
@@ -78,7 +78,7 @@ pub(super) fn response_to(
             })
         }
         CommandResult::Done | CommandResult::Bundles(_) => {
-            let warning = super::members::upgrade_warning(state, request);
+            let warning = super::membership::upgrade_warning(state, request);
             Response::Done(done_text(request) + keys_text(state, request) + &warning)
         }
     }
@@ -127,7 +127,7 @@ fn done_text(request: &Request) -> String {
             min_workers,
             max_workers,
             ..
-        } => super::scaling::done_text(*job, &(*min_workers..=*max_workers)),
+        } => super::job_scaling::done_text(*job, &(*min_workers..=*max_workers)),
         Request::SetDrain {
             name,
             drain: Some(drain),
@@ -142,9 +142,9 @@ fn done_text(request: &Request) -> String {
         Request::FenceNode { name } => {
             format!("node {name} is fenced; its jobs may start elsewhere")
         }
-        Request::ChangeNode { name, change } => super::orders::changed_text(name, *change),
+        Request::ChangeNode { name, change } => super::node_admin::changed_text(name, *change),
         Request::SetHealth { name, gpu, order } => {
-            super::orders::done_text(name, gpu.as_deref(), order)
+            super::node_admin::done_text(name, gpu.as_deref(), order)
         }
         Request::AddMaster {
             id,
@@ -159,7 +159,7 @@ fn done_text(request: &Request) -> String {
             format!("master {id} joins as a learner and votes once it has caught up")
         }
         Request::RemoveMaster { id } => format!("master {id} is removed"),
-        Request::OrderMessages(order) => crate::messages::done_text(order),
+        Request::OrderMessages(order) => crate::notifications::done_text(order),
         Request::SetQueue { name, .. } => format!("the settings of queue {name} are in effect"),
         Request::ApplyConfig { .. } => "the configuration is in effect".to_owned(),
         Request::SetWindow(window) => format!("reservation {} is set", window.name),
@@ -203,7 +203,7 @@ impl Leader<'_> {
     /// The command that a call asks for; `None` for a read.
     pub(super) fn command_of(&self, request: &Request) -> Option<Result<Command, ApiError>> {
         let refusal = self.check_addresses(request).err();
-        if let Some(error) = refusal.or_else(|| kinds::refusal(self.state, request)) {
+        if let Some(error) = refusal.or_else(|| job_kinds::refusal(self.state, request)) {
             return Some(Err(error));
         }
         Some(match request {

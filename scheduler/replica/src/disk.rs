@@ -8,7 +8,7 @@ use berth_raft::Persist;
 use berth_types::MasterId;
 
 use super::Replica;
-use super::members::hand_over;
+use super::membership::hand_over;
 
 /// A flush that takes longer means that the disk hangs. A busy disk needs up to some hundreds of milliseconds.
 const PATIENCE_MS: u64 = 1_000;

@@ -15,7 +15,7 @@
 //! `rollout` (the learned policy), `services` (their gateways and replicas), `version` (what all masters can apply), `clock` (which time it is), `disk` (one that hangs),
 //! `snapshots`, `alarm` (broken invariants).
 
-pub mod pace;
+pub mod stragglers;
 
 mod agents;
 mod alarm;
@@ -27,20 +27,20 @@ mod disk;
 mod entries;
 mod errors;
 mod io;
+mod job_scaling;
 mod launch;
 mod leader;
 mod leadership;
-mod members;
-mod messages;
-mod misspelt;
-mod orders;
+mod membership;
+mod node_admin;
+mod notifications;
 mod peer;
 mod pools;
 mod proposals;
+mod queue_typos;
 mod reads;
 mod rollout;
 mod rounds;
-mod scaling;
 mod secrets;
 mod services;
 mod snapshots;
@@ -69,7 +69,7 @@ use clock::Clock;
 use disk::Disk;
 use leader::Memory;
 use leadership::Told;
-use members::hand_over;
+use membership::hand_over;
 use proposals::Proposals;
 use version::Versions;
 

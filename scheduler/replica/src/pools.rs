@@ -17,10 +17,10 @@
 //! `members` says who belongs to a pool and what can be expected of them, `spare` whom it can do without, `leaving` follows those
 //! that are taken away.
 
-mod leaving;
 mod members;
 mod records;
-mod spare;
+mod scale_down;
+mod terminations;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,10 +35,10 @@ use berth_planner::policy::{Pool, is_name_of_pool, is_of_pool};
 use berth_state::command::Command;
 use berth_state::operations::InstancePhase;
 use berth_state::{Node, NodeShape, State};
-use leaving::Leaving;
 use members::{Members, Roster};
 use records::PendingInstanceRecords;
-use spare::LocalCheckpoints;
+use scale_down::LocalCheckpoints;
+use terminations::Leaving;
 
 /// Why a node drains that its pool does not need.
 pub const GIVEN_BACK: &str = "given back by its pool";
@@ -297,7 +297,7 @@ impl Pools {
         }
         let members = self.members(pool, state, now_ms);
         let over = members.held().min(shown).saturating_sub(target);
-        spare::spare(state, self.serving(pool, state), keep, over)
+        scale_down::spare(state, self.serving(pool, state), keep, over)
     }
 
     /// Brings a pool a step closer to its target.

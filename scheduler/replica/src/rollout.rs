@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_api::Response;
 use berth_codec::Layout;
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     ApiError, ErrorKind, JobId, PlacementReport, PolicyArtifact, PolicyChange, PolicyExplanation,
     PolicyMode, PolicyTally, PolicyView, WeekReplay,

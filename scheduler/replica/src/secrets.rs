@@ -77,7 +77,7 @@ pub(super) fn with_parcel(
         return Arc::clone(others);
     };
     let parcel = TaskSecret {
-        name: berth_types::script::PARCEL.to_owned(),
+        name: berth_types::slurm_job::PARCEL.to_owned(),
         value: Ok(parcel),
     };
     others.iter().cloned().chain([parcel]).collect()

@@ -2,16 +2,16 @@
 //!
 //! Which replicas follow from that number is the state's to say.
 
+mod explain;
 mod gateways;
 mod health;
 mod idle;
 mod load;
-mod minutes;
+mod minute_stats;
 mod outcomes;
 mod reservations;
 mod updates;
 mod usage;
-mod words;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -201,7 +201,7 @@ impl Snapshot {
         self.complete_service(job, &mut own);
         let name = ServiceName::of(&job.spec);
         let mut evidence = match self.services.loads.get(&name).filter(|_| own.traffic.is_some()) {
-            Some(load) => words::evidence(load, job.spec.service.as_ref()?),
+            Some(load) => explain::evidence(load, job.spec.service.as_ref()?),
             None => vec!["no gateway counts its requests, so the number of replicas stays; `berth gateway` starts one".to_owned()],
         };
         let told = own

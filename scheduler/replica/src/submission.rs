@@ -11,7 +11,7 @@ use berth_state::{Job, State, codec, query, resolve};
 use berth_types::{ApiError, Fault, JobChange, JobId, JobSpec, JobUpdate, Workflow};
 
 use super::leader::Leader;
-use super::{misspelt, secrets};
+use super::{queue_typos, secrets};
 
 /// Most faults in the answer to a workflow. An error travels in headers, of which gRPC clients take 8 KiB.
 pub const MAX_WORKFLOW_FAULTS: usize = 5;
@@ -135,7 +135,7 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
     resolve::check_queues(state, &spec).map_err(|faults| ("QUEUE_REFUSES", faults))?;
     let mut spec = in_first_queue(state, &spec)?;
     // Older masters would drop it.
-    if state.cluster_version < berth_types::rules::RELEASE_0_3
+    if state.cluster_version < berth_types::job_rules::RELEASE_0_3
         && spec.groups.iter().any(|group| group.resources.cpus_by_gpus)
     {
         Arc::make_mut(&mut spec)
@@ -143,7 +143,7 @@ fn admitted(state: &State, spec: &Arc<JobSpec>) -> Result<Arc<JobSpec>, Refusal>
             .iter_mut()
             .for_each(|group| group.resources.cpus_by_gpus = false);
     }
-    if state.cluster_version < berth_types::rules::REQUESTS_SINCE && spec.batch.is_some() {
+    if state.cluster_version < berth_types::job_rules::REQUESTS_SINCE && spec.batch.is_some() {
         // Older masters would drop these, and without a deadline they are only shown.
         let batch = Arc::make_mut(Arc::make_mut(&mut spec).batch.get_or_insert_default());
         (batch.min_time_ms, batch.options) = (0, Vec::new());
@@ -182,7 +182,7 @@ fn admitted_to(state: &State, spec: &Arc<JobSpec>, queue: &str) -> Result<Arc<Jo
     if !faults.is_empty() {
         return Err(invalid(faults));
     }
-    misspelt::queue(state, spec).map_err(|fault| invalid(vec![fault]))?;
+    queue_typos::queue(state, spec).map_err(|fault| invalid(vec![fault]))?;
     inherits_within_reach(state, spec).map_err(|fault| invalid(vec![fault]))?;
     secrets::are_set(state, spec).map_err(invalid)?;
     let spec = query::with_known_models(state, spec).map_or_else(|| Arc::clone(spec), Arc::new);

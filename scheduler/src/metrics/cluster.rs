@@ -187,7 +187,7 @@ fn of_queues(registry: &mut Registry, queues: &[QueueView]) {
 }
 
 async fn teams(shared: &Shared, status: &StatusView) -> Result<Vec<(Team, TeamView)>, ApiError> {
-    if status.cluster_version < berth_types::rules::REQUESTS_SINCE {
+    if status.cluster_version < berth_types::job_rules::REQUESTS_SINCE {
         return Ok(Vec::new());
     }
     let Response::Config { mut config, .. } = read(shared, Request::GetConfig).await? else {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use berth_api::{Accepted, Request as Call, Response as Answer};
 use berth_tls::Leaf;
-use berth_types::rules::REQUESTS_SINCE;
+use berth_types::job_rules::REQUESTS_SINCE;
 use berth_types::{AdminChange, ApiError, Clearance, ErrorKind, JobChange, JobId, JobSpec, Role};
 use tokio::sync::oneshot;
 

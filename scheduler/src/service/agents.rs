@@ -8,7 +8,7 @@ use berth_api::{Request as Call, Response as Answer};
 use berth_proto::v1::agent_message::Kind;
 use berth_proto::{DecodeError, to_status, v1};
 use berth_replica::Input;
-use berth_types::supply::MAX_STORED_DATASETS;
+use berth_types::job_inputs::MAX_STORED_DATASETS;
 use berth_types::{ApiError, ErrorKind, NodeSpec, SupplyNote};
 use futures_util::{StreamExt, stream};
 use tokio::sync::watch;
@@ -87,7 +87,7 @@ impl v1::agents_server::Agents for Agents {
                 super::secrets::open_for_tasks(&shared, directive);
                 super::job_certificates::give(&shared, directive);
                 if !reads_origin {
-                    berth_proto::convert::lower::to_variables(&mut directive.launch);
+                    berth_proto::convert::legacy_launch::to_variables(&mut directive.launch);
                 }
             }
             stream::iter(message.into_messages(reads_groups).map(Ok))

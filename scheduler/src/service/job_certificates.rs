@@ -1,7 +1,7 @@
 //! Certificates of jobs. Their commands start programs and ask to be queued again, from nodes that have no certificate of the user's.
 
 use berth_agent_protocol::{Directive, LaunchTask};
-use berth_proto::run::JOB_TLS;
+use berth_proto::env_vars::JOB_TLS;
 use berth_proto::v1::change_job_request::Change;
 use berth_tls::{Leaf, now_ms};
 use berth_types::{ApiError, Identity, JobId, Role, SecretValue, TaskSecret};

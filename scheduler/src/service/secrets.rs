@@ -44,8 +44,8 @@ pub(super) fn open_for_tasks(shared: &Shared, directive: &mut Directive) {
         let open = |TaskSecret { name, value }: TaskSecret| {
             let value = value.and_then(|sealed| {
                 let keys = keys.as_ref().map_err(String::clone)?;
-                match name == berth_types::script::PARCEL {
-                    true => super::parcels::open(keys, &launch.user, &sealed),
+                match name == berth_types::slurm_job::PARCEL {
+                    true => super::script_payloads::open(keys, &launch.user, &sealed),
                     false => keys.open(&launch.user, &name, &sealed),
                 }
                 .ok_or_else(|| unknown(&name))
@@ -180,7 +180,7 @@ impl v1::secrets_server::Secrets for Secrets {
 
     async fn reseal(&self, _: Request<v1::ResealRequest>) -> Result<Response<v1::Done>, Status> {
         let (keys, kept) = (self.keys()?, self.kept(None).await?);
-        let scripts = super::parcels::reseal_all(&self.0, &keys)
+        let scripts = super::script_payloads::reseal_all(&self.0, &keys)
             .await
             .map_err(|error| to_status(&error))?;
         let text = format!(

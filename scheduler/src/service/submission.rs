@@ -14,8 +14,8 @@ use berth_types::{Account, ApiError, ErrorKind, Fault, JobSpec, Setup, Workflow}
 
 use super::access::denied;
 use super::admission::{self, is_admin};
-use super::earlier;
-use crate::depot;
+use super::dependencies;
+use crate::chunk_store;
 use crate::shared::Shared;
 
 /// Group, name and text of each launcher's file.
@@ -46,7 +46,7 @@ pub(super) async fn job(
             let faults = faults.into_iter().map(|fault| fault.within("spec"));
             return Err(ApiError::faults("INVALID_JOB", faults.collect()));
         }
-        super::parcels::seal(shared, spec)?;
+        super::script_payloads::seal(shared, spec)?;
         if spec.setup.is_some()
             || spec.checkpoint.inherits.is_some()
             || spec.notify.is_some()
@@ -76,10 +76,11 @@ pub(super) async fn workflow(
     let mut vouched = Vouched::default();
     for job in &mut workflow.jobs {
         let spec = Arc::make_mut(&mut job.spec);
-        super::parcels::seal(shared, spec)?;
+        super::script_payloads::seal(shared, spec)?;
         vouched.complete(shared, spec).await?;
     }
-    let (earlier, missed) = earlier::find_all(shared, &workflow.jobs[0].spec.user, names).await;
+    let (earlier, missed) =
+        dependencies::find_all(shared, &workflow.jobs[0].spec.user, names).await;
     let call = Call::SubmitWorkflow {
         key,
         workflow: Arc::new(workflow),
@@ -87,7 +88,9 @@ pub(super) async fn workflow(
     };
     // A repeated call is answered as before, also if a name means something else by now.
     match (admission::submit(shared, call, is_admin).await?, missed) {
-        (Answer::Error(error), Some(missed)) if error.reason == earlier::NOT_FOUND => Err(missed),
+        (Answer::Error(error), Some(missed)) if error.reason == dependencies::NOT_FOUND => {
+            Err(missed)
+        }
         (answer, _) => answer.try_into(),
     }
 }
@@ -177,7 +180,7 @@ impl Vouched {
         if !faults.is_empty() {
             return Err(ApiError::faults("INVALID_JOB", faults));
         }
-        super::inheritance::resolve(shared, spec).await?;
+        super::inherited_checkpoints::resolve(shared, spec).await?;
         let setup = spec.setup.take().map(Arc::unwrap_or_clone);
         let mut setup = setup.unwrap_or_default();
         if let (None, Some(rules)) = (&self.account, &shared.people.sends_accounts) {
@@ -189,7 +192,7 @@ impl Vouched {
         }
         if let Some(upload) = &setup.upload
             && self.uploads.insert(upload.index.clone())
-            && depot::get(shared, &spec.user, &upload.index)
+            && chunk_store::get(shared, &spec.user, &upload.index)
                 .await
                 .is_none()
         {

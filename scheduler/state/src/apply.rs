@@ -40,18 +40,18 @@ use std::sync::Arc;
 
 use berth_types::{Event, JobId, NodeId};
 
-pub use attempts::copies::MAX_HOLDERS;
-pub use attempts::reservations::MAX_RESERVATIONS;
-pub use attempts::settle::{EXIT_REQUEUE, MAX_NODE_FAULTS, MAX_REQUEUES, MAX_START_FAULTS};
+pub use attempts::checkpoint_copies::MAX_HOLDERS;
+pub use attempts::completion::{EXIT_REQUEUE, MAX_NODE_FAULTS, MAX_REQUEUES, MAX_START_FAULTS};
+pub use attempts::nominations::MAX_RESERVATIONS;
 pub use cluster::certificates::{
     MAX_CERTIFICATES, MAX_LIFETIME_MS, MAX_REVOCATIONS, MAX_TOKENS, REVOKED_FOR_MS,
 };
+pub use cluster::node_reservations::MAX_WINDOWS;
 pub use cluster::queues::MAX_QUEUES;
 pub use cluster::rollout::{MAX_ARTIFACTS, MAX_STAGES};
 pub use cluster::secrets::MAX_SECRETS;
 pub use cluster::time::EARLIEST_MS;
-pub use cluster::windows::MAX_WINDOWS;
-pub use jobs::keys::key_time_ms;
+pub use jobs::idempotency::key_time_ms;
 pub use jobs::scale;
 pub use jobs::submit::MAX_UNFINISHED;
 pub use nodes::membership::MAX_NODES;

@@ -248,7 +248,7 @@ pub fn spec_hash(spec: &berth_types::JobSpec) -> u128 {
     let known = known.as_ref().unwrap_or(spec);
     let (mut bytes, whole) = berth_codec::as_released(known);
     if !whole {
-        bytes = match known.since() < berth_types::rules::RELEASE_0_3 {
+        bytes = match known.since() < berth_types::job_rules::RELEASE_0_3 {
             true => as_of_version_7(known, bytes),
             false => berth_codec::extend_for_hash(known, FIELDS_SINCE_0_5, bytes),
         };

@@ -42,8 +42,8 @@ pub struct LogEntry {
 /// 15 knows what [`RELEASE_0_3`] lists, 16 what [`GUARANTEES_SINCE`] does, and 17 what [`REQUESTS_SINCE`] does.
 /// 18 is [`RELEASE_0_5`]. Release `1d2f392` is 4, `539a154` is 7, `9fb97b12` is 15, and `499c9899` is 17.
 pub const CLUSTER_VERSION: u32 = 18;
-pub use berth_types::rules::{GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
-pub use berth_types::setup::SETUP_SINCE;
+pub use berth_types::job_environment::SETUP_SINCE;
+pub use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -299,9 +299,9 @@ pub enum Command {
     /// Something about services.
     Serve(ServiceOrder),
     /// Figures that the newest attempts of jobs have reported.
-    RecordFigures(Vec<(JobId, Epoch, berth_types::curves::Points)>),
+    RecordFigures(Vec<(JobId, Epoch, berth_types::metric_series::Points)>),
     /// Something about messages.
-    OrderMessages(berth_types::messages::MessageOrder),
+    OrderMessages(berth_types::notifications::MessageOrder),
     /// The next step of an attempt that regroups.
     Regroup(RegroupOrder),
     /// Set nodes aside, or change the reservation of that name.

@@ -15,11 +15,11 @@ pub mod command;
 pub mod health;
 pub mod ledger;
 pub mod operations;
-pub mod parcel;
 pub mod query;
 pub mod reboot;
 mod records;
 pub mod resolve;
+pub mod script_payload;
 pub mod teams;
 
 pub use command::{

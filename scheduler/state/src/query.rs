@@ -8,9 +8,9 @@ mod pods;
 mod queues;
 mod reason;
 mod services;
-pub(crate) mod short;
-mod supplies;
+pub(crate) mod shortage;
 mod teams;
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use berth_types::node::CERTIFICATE_EXPIRED;
 
 use crate::health;
 use crate::health::Telemetry;
-use crate::records::order::element_spec;
+use crate::records::eligibility::element_spec;
 use crate::{FinishedJob, Job, Node, State};
 
 pub use fit::can_ever_fit;
@@ -34,8 +34,8 @@ pub use pods::pod_work;
 pub use queues::{queue_views, windows};
 pub use reason::{of_order, of_wait};
 pub use services::routes;
-pub use supplies::{importers, imports, uploads};
 pub use teams::{config, team_usage, team_views};
+pub use uploads::{importers, imports, uploads};
 
 /// An unfinished job. `reason` is what the planner says of one that waits: its code and its text.
 pub fn job_view(state: &State, job: &Job, reason: Option<(&str, &str)>) -> JobView {

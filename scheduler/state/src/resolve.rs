@@ -486,7 +486,7 @@ pub fn user_limit_fault(state: &State, spec: &JobSpec) -> Option<Fault> {
     (1..spec.min_milligpu())
         .contains(&terms.user_limit_milligpu)
         .then(|| {
-            let most = crate::query::short::gpus_of(terms.user_limit_milligpu);
+            let most = crate::query::shortage::gpus_of(terms.user_limit_milligpu);
             let what = format!("queue `{name}` gives one user at most {most}");
             Fault::new("queue", what, "ask for fewer, or see `berth queues`")
         })

@@ -4,10 +4,10 @@
 //! configuration with all inheritance worked out. Nothing is counted while nothing of it is configured.
 
 pub(crate) mod admission;
-mod allocated;
 mod charges;
 mod limits;
 mod reasons;
+mod totals;
 mod tree;
 
 use std::collections::BTreeSet;
@@ -20,9 +20,9 @@ use serde::{Deserialize, Serialize};
 use crate::State;
 use crate::ledger::Periods;
 use crate::records::persistent;
-pub use allocated::Allocated;
 pub use charges::{Charge, TeamRecord};
 pub use limits::{Excess, Scope, TeamRoom};
+pub use totals::Allocated;
 pub use tree::{TeamNode, Tree};
 
 /// The configuration, and the usage under it.

@@ -7,7 +7,7 @@ mod gangs;
 mod keys;
 mod metrics;
 mod one_master;
-mod refusals;
+mod rejections;
 mod released;
 mod roles;
 mod support;

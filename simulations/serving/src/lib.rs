@@ -4,15 +4,15 @@
 //!
 //! Must not know: files, nodes, jobs. A replica always finds a GPU.
 //!
-//! Start reading at [`play`]. `server` models a replica, `fleet` their starts and stops, and [`scalers`] compares autoscalers.
+//! Start reading at [`simulation`]. `server` models a replica, `fleet` their starts and stops, and [`scalers`] compares autoscalers.
 
 mod fleet;
-mod play;
 pub mod scalers;
 mod server;
+mod simulation;
 
-pub use play::{Outcome, Router, Setup, by_rule, play};
 pub use server::{BLOCK_TOKENS, Server};
+pub use simulation::{Outcome, Router, Setup, by_rule, play};
 
 use berth_routing::Micros;
 

@@ -4,13 +4,13 @@
 
 use berth_routing::{Micros, SECOND};
 use berth_scaling::autoscaler::{Autoscaler, Review};
+use berth_scaling::fluid_model::baselines::{Hpa, Kpa};
+use berth_scaling::fluid_model::compare::{self, WARM_UP};
+use berth_scaling::fluid_model::load::{Load, spread};
+use berth_scaling::fluid_model::{self, Control};
 use berth_scaling::network::Network;
 use berth_scaling::random::Random;
 use berth_scaling::scaler::{Margin, Situation, Terms};
-use berth_scaling::twin::baselines::{Hpa, Kpa};
-use berth_scaling::twin::compare::{self, WARM_UP};
-use berth_scaling::twin::load::{Load, spread};
-use berth_scaling::twin::{self, Control};
 use berth_scaling::{MINUTE, TICK_S};
 
 use crate::{Outcome, Request, Router, Server, Setup, by_rule, play};
@@ -165,7 +165,7 @@ impl<'l> Workload<'l> {
     }
 
     /// With the best settings of the fluid model. The target is corrected, and a minimum that covers bursts with it.
-    fn baseline<C: Control>(&self, new: impl Fn(f64, u32) -> C) -> Option<twin::Outcome> {
+    fn baseline<C: Control>(&self, new: impl Fn(f64, u32) -> C) -> Option<fluid_model::Outcome> {
         let (knob, least) = compare::best_settings(&self.load, &new)?;
         let is_bursty = f64::from(least) > BURSTY * compare::mean_replicas(&self.load);
         Some(at_budget((0.0, 0.2), self.setup.budget, |more| {
@@ -184,7 +184,7 @@ impl<'l> Workload<'l> {
     }
 
     /// What one of [`SCALERS`] does in the second half of the series.
-    pub fn outcome(&self, name: &str, shipped: &Network) -> Option<twin::Outcome> {
+    pub fn outcome(&self, name: &str, shipped: &Network) -> Option<fluid_model::Outcome> {
         let tuned = |network: &Network| {
             let (margin, _) = compare::learned(&self.load, network, &self.load.halves()[1]);
             at_budget((margin, 0.8), self.setup.budget, |margin| {
@@ -203,8 +203,8 @@ impl<'l> Workload<'l> {
     }
 }
 
-fn brief(outcome: &Outcome) -> twin::Outcome {
-    twin::Outcome {
+fn brief(outcome: &Outcome) -> fluid_model::Outcome {
+    fluid_model::Outcome {
         replica_hours: outcome.replica_hours,
         missed: outcome.missed,
         starts: outcome.starts,
@@ -217,7 +217,7 @@ fn at_budget(
     (mut knob, mut step): (f64, f64),
     budget: f64,
     run: impl Fn(f64) -> Outcome,
-) -> twin::Outcome {
+) -> fluid_model::Outcome {
     let excess = |outcome: &Outcome| (outcome.missed / budget).max(1e-3).ln();
     let (mut above, mut below) = (None, None);
     for _ in 0..MOST_RUNS {
@@ -245,7 +245,7 @@ fn at_budget(
     };
     let share = excess(&over) / (excess(&over) - excess(&under));
     let between = |over: f64, under: f64| over + share * (under - over);
-    twin::Outcome {
+    fluid_model::Outcome {
         replica_hours: between(over.replica_hours, under.replica_hours),
         missed: budget,
         starts: between(over.starts as f64, under.starts as f64).round() as u64,

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use berth_config::{Document, Section, nearest};
+use berth_config::{Document, Section, suggest};
 use berth_types::queue::MAX_WEIGHT;
 use berth_types::{MILLI, NodeSpec, QueueRules, SiteConfig};
-use berth_world::twin::{Cluster, Faults, GpuModel, NodeFaults, PoolRules};
+use berth_world::workload_sim::{Cluster, Faults, GpuModel, NodeFaults, PoolRules};
 
 use super::listing::Listing;
 use super::pool::{DENIED_RETRY_MS, Pool, gpus};

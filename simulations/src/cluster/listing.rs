@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use berth_config::{Section, nearest};
+use berth_config::{Section, suggest};
 use berth_types::{Layer, MILLI, NodeSpec};
 
 use crate::input::{Column, Dialect, InputError, Place, Row, Source, Table, traces_dir};

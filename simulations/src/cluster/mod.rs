@@ -25,13 +25,13 @@
 //!
 //! Start reading at [`open`], then `file` (the keys), `wiring` (racks, pods, spine) and `listing` (files of traces).
 
+mod builtin;
 mod file;
 mod listing;
 mod pool;
-mod shipped;
 mod wiring;
 
+pub use builtin::{NAMES, open, read};
 pub use file::ClusterFile;
 pub use pool::{GpuFaults, Pool};
-pub use shipped::{NAMES, open, read};
 pub use wiring::Wiring;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use berth_config::{Section, nearest};
+use berth_config::{Section, suggest};
 use berth_planner::policy::POOL_LABEL;
 use berth_types::{GpuInfo, MILLI, NodeSpec};
-use berth_world::twin::NodeFaults;
+use berth_world::workload_sim::NodeFaults;
 
 use super::file::Model;
 
@@ -27,7 +27,7 @@ const MAX_CPUS: f64 = 100_000.0;
 pub struct Pool {
     /// Name, unique in the file.
     pub name: String,
-    /// Its nodes among those of the [`Cluster`](berth_world::twin::Cluster).
+    /// Its nodes among those of the [`Cluster`](berth_world::workload_sim::Cluster).
     pub nodes: Range<usize>,
     /// Fewest nodes that it can be shrunk to; as many as there are if it cannot.
     pub min_nodes: u64,

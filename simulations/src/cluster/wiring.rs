@@ -19,7 +19,7 @@ pub struct Wiring {
     pub racks_per_pod: u64,
     /// Pods below one spine (core) switch.
     pub pods_per_spine: u64,
-    /// See [`Cluster::oversubscription`](berth_world::twin::Cluster::oversubscription).
+    /// See [`Cluster::oversubscription`](berth_world::workload_sim::Cluster::oversubscription).
     pub oversubscription: BTreeMap<Layer, f64>,
 }
 

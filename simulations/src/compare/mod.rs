@@ -3,8 +3,8 @@
 //! [`runs`] spreads the runs over threads, [`statistics`] makes means with confidence intervals of them, `markdown`
 //! writes the report and `plots` the pictures beside it. Ctrl-C ends with a report of what is finished.
 
+pub(crate) mod colocation;
 mod markdown;
-pub(crate) mod mixed;
 pub(crate) mod plots;
 pub mod runs;
 pub mod statistics;
@@ -85,7 +85,8 @@ pub fn run(options: &CompareOptions) -> anyhow::Result<ExitCode> {
         workloads.push(next);
     }
     let workload = &workloads[0];
-    let services = mixed::Services::open(&options.service, options.service_replicas, workload)?;
+    let services =
+        colocation::Services::open(&options.service, options.service_replicas, workload)?;
     let interrupt = Interrupt::listen();
     let wanted = runs::Plan {
         workloads: &workloads,

@@ -1,6 +1,6 @@
 //! Many runs on several threads.
 
-use berth_world::twin::Span;
+use berth_world::workload_sim::Span;
 use thiserror::Error;
 
 use crate::experiment::{RunReport, Workload, measure};

@@ -1,6 +1,6 @@
 //! Upper bounds: what no policy of a real cluster could reach, by names that only this tool knows.
 //!
-//! - `alone`: each job as if no other were there ([`twin::alone`](berth_world::twin::alone)).
+//! - `alone`: each job as if no other were there ([`workload_sim::alone`](berth_world::workload_sim::alone)).
 //! - `sia-true`: `sia` with every job's true speed known from the start, and no limit on its first size.
 //! - `sia-oracle`: `sia` with models of speed that were fitted to everything measured beforehand; how noisy gradients are
 //!   remains to be seen.

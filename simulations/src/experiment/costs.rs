@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use berth_world::twin::{Overhead, Overheads};
+use berth_world::workload_sim::{Overhead, Overheads};
 use clap::Args;
 
 /// What recorded jobs pay for being stopped. Jobs of the format sia have measured costs of their own, and services start

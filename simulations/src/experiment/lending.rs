@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_world::twin::{Mechanism, Scaling, Setting, Truth};
+use berth_world::workload_sim::{Mechanism, Scaling, Setting, Truth};
 use clap::{Args, ValueEnum};
 
 /// Before a policy's name: idle GPUs are lent, as masters do it.

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use berth_planner::policy::Policy;
-use berth_world::twin::{self, Outcome, Progress, TwinError};
+use berth_world::workload_sim::{self, Outcome, Progress, TwinError};
 
 use super::bounds::Bound;
 use super::timed::Timed;
@@ -29,7 +29,7 @@ pub struct Measured {
 /// each job alone is no run, and asks no policy.
 ///
 /// # Errors
-/// As [`twin::run`].
+/// As [`workload_sim::run`].
 pub fn measure(
     workload: &Workload,
     policy: &mut dyn Policy,
@@ -41,8 +41,8 @@ pub fn measure(
     let mut timed = Timed::new(policy);
     let begin = Instant::now();
     let outcome = match &workload.bound {
-        Some((_, Bound::Alone)) => twin::alone(&setting),
-        _ => twin::run(&setting, &mut timed, watch)?,
+        Some((_, Bound::Alone)) => workload_sim::alone(&setting),
+        _ => workload_sim::run(&setting, &mut timed, watch)?,
     };
     let wall_s = begin.elapsed().as_secs_f64();
     let bound = workload.bound.as_ref();

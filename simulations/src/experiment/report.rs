@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use berth_planner::policy::POOL_LABEL;
 use berth_types::{Outcome, TimeClass};
-use berth_world::twin::{Cluster, JobOutcome, NodeUse, PoolRules};
+use berth_world::workload_sim::{Cluster, JobOutcome, NodeUse, PoolRules};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;

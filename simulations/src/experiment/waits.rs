@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use berth_types::MILLI;
-use berth_world::twin::{Outcome, Trace, TraceJob, Truth};
+use berth_world::workload_sim::{Outcome, Trace, TraceJob, Truth};
 use serde::Serialize;
 
 /// Shorter runtimes count as this long in the bounded slowdown (Feitelson et al., JSSPP 1997).

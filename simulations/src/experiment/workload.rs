@@ -10,13 +10,15 @@ use berth_planner::policy::Policy;
 use berth_policy::packing::Workload as Typical;
 use berth_policy::{Fifo, NameError};
 use berth_types::{DEFAULT_QUEUE, Sharing};
-use berth_world::twin::{Cluster, Faults, Foresight, Rounds, Scaling, Setting, Trace, TraceJob};
+use berth_world::workload_sim::{
+    Cluster, Faults, Foresight, Rounds, Scaling, Setting, Trace, TraceJob,
+};
 use clap::{Args, ValueEnum};
 
 use super::bounds::Bound;
 use super::costs::StopCosts;
 use super::lending::LEND;
-use super::steps::Steps;
+use super::step_times::Steps;
 use super::waits::Waits;
 use crate::cluster;
 use crate::input::Source;
@@ -97,7 +99,7 @@ pub struct WorkloadOptions {
     pub resizing: super::lending::Resizing,
     /// What they and their users do that the trace does not record.
     #[command(flatten)]
-    pub habits: super::habits::Habits,
+    pub habits: super::behaviour::Habits,
     /// Run the policy as published, without the scheduling guarantees that masters enforce.
     #[arg(long)]
     pub no_guarantees: bool,
@@ -280,7 +282,7 @@ impl Workload {
     fn treat_jobs(&mut self, options: &WorkloadOptions) -> anyhow::Result<()> {
         options.habits.apply(&mut self.setting);
         if options.no_guarantees || self.packing {
-            self.setting.guarantees = berth_world::twin::Guarantees::Off;
+            self.setting.guarantees = berth_world::workload_sim::Guarantees::Off;
         }
         // In a packing run nobody leaves, so nobody starts again.
         if !self.packing {

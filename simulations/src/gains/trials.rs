@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use berth_types::{GroupSpec, JobSpec, MILLI, Outcome as Ending, Resources, TimeClass};
-use berth_world::twin::{End, Mechanism, NodeFaults, Outcome, Progress, Rigid, TraceJob, Truth};
+use berth_world::workload_sim::{
+    End, Mechanism, NodeFaults, Outcome, Progress, Rigid, TraceJob, Truth,
+};
 
 use super::{GainsOptions, search};
-use crate::compare::mixed::{Services, is_replica};
+use crate::compare::colocation::{Services, is_replica};
 use crate::experiment::lending::LEND;
 use crate::experiment::{Workload, measure};
 use crate::output::Interrupt;
@@ -255,7 +257,7 @@ impl<'o> Bench<'o> {
         let jobs = &workload.setting.trace.jobs;
         let hours = |ms: u64| ms as f64 / HOUR_MS as f64;
         let own = || (outcome.jobs.iter().zip(jobs)).filter(|(_, job)| !is_replica(job));
-        let took = |job: &berth_world::twin::JobOutcome| {
+        let took = |job: &berth_world::workload_sim::JobOutcome| {
             let end_ms = job
                 .end_ms
                 .filter(|_| job.outcome != Some(Ending::Rejected))?;

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::sync::Arc;
 
-use berth_config::nearest;
+use berth_config::suggest;
 use csv::{ByteRecord, ErrorKind, ReaderBuilder};
 
 use super::source::read_error;

@@ -16,7 +16,7 @@ use berth_state::codec;
 use berth_state::teams::Allocated;
 use berth_state::{FinishedJob, State};
 use berth_types::{JobSpec, Outcome, PastAttempt, QueueChange, RestartSpec, StartRules};
-use berth_world::twin::{
+use berth_world::workload_sim::{
     Cluster, End, GpuNeed, Guarantees, Overhead, Rigid, Setting, TraceJob, Truth, family,
 };
 

@@ -16,8 +16,8 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use berth_types::{MILLI, Resources};
-use berth_world::twin::generate::GeneratedJob;
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::generate::GeneratedJob;
+use berth_world::workload_sim::{End, Rigid};
 
 use super::helios::MAX_GPUS;
 use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};

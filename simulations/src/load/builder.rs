@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use berth_types::{GroupSpec, JobSpec, Resources, RestartSpec};
-use berth_world::twin::{Rigid, Trace, TraceJob, Truth};
+use berth_world::workload_sim::{Rigid, Trace, TraceJob, Truth};
 
 use super::Limits;
 use crate::input::{InputError, Place};

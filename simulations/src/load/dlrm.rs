@@ -5,7 +5,7 @@
 //! RDMA shares, disks and `max_instance_per_node` have no counterpart in a job and are left out.
 
 use berth_types::{MILLI, Resources};
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::{End, Rigid};
 
 use super::{Builder, Limits, Loaded, Origin, Recorded};
 use crate::input::{Dialect, InputError, Source, Table};

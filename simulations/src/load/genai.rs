@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_types::{GroupSpec, JobSpec, MILLI, Resources};
-use berth_world::twin::{Service, ServiceModel, TraceJob, Truth};
+use berth_world::workload_sim::{Service, ServiceModel, TraceJob, Truth};
 
 use super::philly::date_ms;
 use super::{Builder, Limits, Loaded, Origin};

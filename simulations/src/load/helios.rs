@@ -10,7 +10,7 @@
 //! Of the published one, each virtual cluster is a queue, as for [`philly`](super::philly). Jobs without GPUs are left out.
 //! Slurm's names of jobs are not published; where a copy has them as `jobname`, jobs of one name are a family.
 
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::{End, Rigid};
 
 use super::philly::date_ms;
 use super::sacct::end_of;

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_world::twin::{Cluster, GpuNeed, GpuNeeds, Interference, Neighbours, Setting};
+use berth_world::workload_sim::{Cluster, GpuNeed, GpuNeeds, Interference, Neighbours, Setting};
 use serde_json::Value;
 
 use crate::input::{InputError, Place, Source, traces_dir};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
 
 use berth_types::{GroupSpec, JobSpec, MILLI, NodeSpec, Resources, gpu_model};
-use berth_world::twin::Cluster;
+use berth_world::workload_sim::Cluster;
 
 /// GPUs of a node where no cluster says otherwise: the commonest size in the published traces.
 const GPUS_PER_NODE: u32 = 8;

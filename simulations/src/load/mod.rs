@@ -1,4 +1,4 @@
-//! Workloads that others recorded, as [`Trace`](berth_world::twin::Trace)s: one file per format.
+//! Workloads that others recorded, as [`Trace`](berth_world::workload_sim::Trace)s: one file per format.
 //!
 //! A loader reads a [`Source`](crate::input::Source) row by row and hands each job to a [`Builder`], which knows what is
 //! wrong with a job in any format: a key used twice, a spec that Berth refuses, more than the cluster has.
@@ -7,8 +7,8 @@
 mod builder;
 mod date;
 mod decimal_mark;
+mod detect;
 mod format;
-mod guess;
 mod limits;
 mod lines;
 
@@ -34,6 +34,6 @@ pub mod speeds;
 pub mod swf;
 
 pub use builder::{BadRows, Builder, Loaded, LoggedTimes, Origin, Recorded};
+pub use detect::guess;
 pub use format::{Extras, Format, load};
-pub use guess::guess;
 pub use limits::Limits;

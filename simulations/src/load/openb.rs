@@ -13,7 +13,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use berth_types::{GroupSpec, JobSpec, MILLI, Resources, RestartSpec};
-use berth_world::twin::{Cluster, End, Rigid, TraceJob, Truth};
+use berth_world::workload_sim::{Cluster, End, Rigid, TraceJob, Truth};
 
 use super::go_random::GoRandom;
 use super::helios::MAX_GPUS;

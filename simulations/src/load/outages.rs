@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use berth_scaling::random::Random;
-use berth_world::twin::Setting;
+use berth_world::workload_sim::Setting;
 use serde::Deserialize;
 
 use crate::input::{Dialect, InputError, Place, Source, Table};

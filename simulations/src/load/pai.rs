@@ -12,7 +12,7 @@
 //! those that did not start or end.
 
 use berth_types::{MILLI, Resources};
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::{End, Rigid};
 
 use super::helios::MAX_GPUS;
 use super::{Builder, Limits, Loaded, Origin, Recorded, helios};

@@ -4,7 +4,7 @@
 //!
 //! Each virtual cluster is a queue. Where the cluster's nodes carry the label `vc`, jobs stay on their own.
 
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::{End, Rigid};
 
 use super::date::unix_seconds;
 use super::helios::MAX_GPUS;

@@ -9,8 +9,8 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_config::nearest;
-use berth_world::twin::{End, Rigid};
+use berth_config::suggest;
+use berth_world::workload_sim::{End, Rigid};
 use serde::Deserialize;
 
 use super::helios::MAX_GPUS;

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::{End, Rigid};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 

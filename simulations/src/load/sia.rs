@@ -7,10 +7,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use berth_config::nearest;
+use berth_config::suggest;
 use berth_types::{GroupSpec, JobSpec, MILLI, Resources};
-use berth_world::twin::adaptive::{Adaptive, Knowledge, Tuning};
-use berth_world::twin::{TraceJob, Truth};
+use berth_world::workload_sim::adaptive::{Adaptive, Knowledge, Tuning};
+use berth_world::workload_sim::{TraceJob, Truth};
 
 use super::sia_profiles::{self, Applications, GPU_TYPES, GpuType};
 use super::{Builder, Limits, Loaded, Origin};

@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_planner::goodput::GradientNoise;
-use berth_world::twin::adaptive::{Application, Curve, Fits, Profile, StepTime, smallest_rotation};
+use berth_world::workload_sim::adaptive::{
+    Application, Curve, Fits, Profile, StepTime, smallest_rotation,
+};
 
 use crate::input::{Dialect, InputError, Place, Source, Table};
 

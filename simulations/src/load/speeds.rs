@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use berth_scaling::random::Random;
 use berth_types::JobSpec;
-use berth_world::twin::{Setting, Speeds, family};
+use berth_world::workload_sim::{Setting, Speeds, family};
 
 use super::interference;
 use crate::input::{Dialect, InputError, Place, Source, Table};

@@ -7,7 +7,7 @@
 //! have nothing to replay. Logs that were put together count from the `UnixStartTime` above them.
 
 use berth_types::Resources;
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::{End, Rigid};
 
 use super::lines::Lines;
 use super::{Builder, Limits, Loaded, LoggedTimes, Origin, Recorded};

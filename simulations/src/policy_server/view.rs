@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_api::planning::{KnownJob, KnownNode, KnownSpeed, Question};
-use berth_planner::insight::{Configuration, Insight, Record, Speed};
+use berth_planner::estimate::{Configuration, Insight, Record, Speed};
 use berth_planner::policy::View;
 use berth_state::{Job, Node, Queue, State};
 use berth_types::{
@@ -33,7 +33,7 @@ pub fn view(question: Question, round: u64) -> View {
     for (name, rules) in question.queues {
         state.queues.insert(name.into(), queue(rules));
     }
-    let mut insights = berth_planner::insight::Insights::new();
+    let mut insights = berth_planner::estimate::Insights::new();
     for known in question.jobs {
         state.next_job = state.next_job.max(known.id.0.saturating_add(1));
         if let Some(insight) = insight(&known, now_ms) {

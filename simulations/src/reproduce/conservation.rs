@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use berth_baselines::by_name;
-use berth_world::twin::{self, NodeFaults, Scaling};
+use berth_world::workload_sim::{self, NodeFaults, Scaling};
 
 use super::preemption;
 use super::table::{Band, Row};
@@ -38,9 +38,9 @@ pub fn row(policy: &str) -> anyhow::Result<Row> {
         ..NodeFaults::default()
     };
     (setting.checks, setting.timeline) = (true, true);
-    let outcome = twin::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted)
+    let outcome = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted)
         .with_context(|| policy.to_owned())?;
-    let held = |span: &twin::Span| u64::from(span.milligpu) * (span.end_ms - span.start_ms);
+    let held = |span: &workload_sim::Span| u64::from(span.milligpu) * (span.end_ms - span.start_ms);
     let held: u64 = outcome.timeline.iter().map(held).sum();
     let ledger: u64 = outcome.jobs.iter().map(|job| job.ledger.held()).sum();
     let what = format!("{policy}: GPU-hours in the ledger, and held by jobs");

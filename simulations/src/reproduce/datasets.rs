@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use berth_baselines::by_name;
 use berth_types::{MILLI, Setup, TimeClass};
-use berth_world::twin::{self, Datasets, Overheads, Setting};
+use berth_world::workload_sim::{self, Datasets, Overheads, Setting};
 
 use super::preemption;
 use super::table::{Band, Row};
@@ -38,7 +38,8 @@ pub fn rows(seeds: &std::ops::Range<u64>) -> anyhow::Result<Vec<Row>> {
                     told,
                 },
             );
-            let outcome = twin::run(&setting, by_name("fifo")?.as_mut(), &mut until_interrupted)?;
+            let outcome =
+                workload_sim::run(&setting, by_name("fifo")?.as_mut(), &mut until_interrupted)?;
             fetches += outcome.fetches as f64;
             jobs.extend(outcome.jobs);
         }

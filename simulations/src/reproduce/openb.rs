@@ -13,7 +13,7 @@ use berth_baselines::by_name_for;
 use berth_planner::policy::Policy;
 use berth_policy::NameError;
 use berth_policy::packing::Workload;
-use berth_world::twin::{self, Cluster, Setting, Trace, TwinError};
+use berth_world::workload_sim::{self, Cluster, Setting, Trace, TwinError};
 use thiserror::Error;
 
 use crate::cluster;
@@ -160,16 +160,17 @@ impl Packing {
     ) -> Result<BTreeMap<u32, f64>, OpenbError> {
         let name = policy.name().to_owned();
         let mut setting = Setting::new(Arc::clone(&self.cluster), Arc::clone(&self.trace));
-        setting.guarantees = berth_world::twin::Guarantees::Off;
+        setting.guarantees = berth_world::workload_sim::Guarantees::Off;
         setting.seed = seed;
-        let outcome = twin::run(&setting, policy, &mut until_interrupted).map_err(|source| {
-            OpenbError::Run {
-                list: self.list.clone(),
-                seed: self.seed,
-                policy: name,
-                source,
-            }
-        })?;
+        let outcome =
+            workload_sim::run(&setting, policy, &mut until_interrupted).map_err(|source| {
+                OpenbError::Run {
+                    list: self.list.clone(),
+                    seed: self.seed,
+                    policy: name,
+                    source,
+                }
+            })?;
         let capacity = self.cluster.milligpu();
         let at = |load: u32| Some((load, outcome.gpu_allocation_at(load.into(), capacity)?));
         Ok((0..=130).filter_map(at).collect())

@@ -11,8 +11,8 @@ use berth_baselines::by_name;
 use berth_types::{
     GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources, RestartSpec, TimeClass,
 };
-use berth_world::twin::generate::{GeneratedJob, Published, Recipe, generate};
-use berth_world::twin::{
+use berth_world::workload_sim::generate::{GeneratedJob, Published, Recipe, generate};
+use berth_world::workload_sim::{
     self, Cluster, Outcome, Overhead, Overheads, Rigid, Setting, Trace, TraceJob, Truth,
 };
 
@@ -117,7 +117,7 @@ fn lost(policy: &str, levels: u64, seeds: &std::ops::Range<u64>) -> anyhow::Resu
     let mut lost = Lost::default();
     for seed in seeds.clone() {
         let setting = setting(seed, levels);
-        let run = twin::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted);
+        let run = workload_sim::run(&setting, by_name(policy)?.as_mut(), &mut until_interrupted);
         lost.add(
             &setting,
             &run.with_context(|| format!("{policy}, seed {seed}"))?,
@@ -166,7 +166,7 @@ pub(super) fn setting(seed: u64, levels: u64) -> Setting {
         ..Cluster::default()
     };
     let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::twin::Guarantees::Off;
+    setting.guarantees = berth_world::workload_sim::Guarantees::Off;
     setting.overheads = Overheads {
         usual: OVERHEAD,
         ..Overheads::default()

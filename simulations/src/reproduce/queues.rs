@@ -18,7 +18,7 @@ use berth_baselines::by_name;
 use berth_planner::policy::Policy;
 use berth_policy::NameError;
 use berth_types::{JobSpec, MILLI};
-use berth_world::twin::{
+use berth_world::workload_sim::{
     self, Cluster, Foresight, Overhead, Overheads, Setting, Trace, TraceJob, Truth, TwinError,
 };
 use rand_chacha::ChaCha8Rng;
@@ -381,7 +381,7 @@ fn setting(cluster: Cluster, name: &str, mut jobs: Vec<TraceJob>) -> Setting {
         jobs,
     };
     let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::twin::Guarantees::Off;
+    setting.guarantees = berth_world::workload_sim::Guarantees::Off;
     setting.overheads = Overheads {
         by_family: sizes
             .map(|(size, restart_ms)| {
@@ -411,7 +411,7 @@ fn measure(
     }
     let mut policy: Box<dyn Policy> = by_name(contender.policy)?;
     let name = setting.trace.name.clone();
-    let run = twin::run(&setting, policy.as_mut(), &mut until_interrupted);
+    let run = workload_sim::run(&setting, policy.as_mut(), &mut until_interrupted);
     let outcome = run.map_err(|source| QueuesError::Run {
         cluster: name.clone(),
         policy: contender.policy,

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use anyhow::{Context, bail};
 use berth_baselines::registry;
 use berth_planner::policy::Policy;
-use berth_world::twin::adaptive::{Knowledge, Tuning};
-use berth_world::twin::{self, Outcome, Rounds, Setting};
+use berth_world::workload_sim::adaptive::{Knowledge, Tuning};
+use berth_world::workload_sim::{self, Outcome, Rounds, Setting};
 
 use crate::cluster;
 use crate::input::{Dialect, Source, Table};
@@ -180,7 +180,7 @@ pub fn setting(case: &Case, traces: &Path) -> anyhow::Result<Setting> {
     let limits = Limits::of(&cluster);
     let Loaded { trace, .. } = sia::load(Source::open(&path)?, Some(&profiles), &limits, &reading)?;
     let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
-    setting.guarantees = berth_world::twin::Guarantees::Off;
+    setting.guarantees = berth_world::workload_sim::Guarantees::Off;
     setting.rounds = Rounds::Every { ms: round_ms };
     Ok(setting)
 }
@@ -238,7 +238,7 @@ pub fn compare(
 ) -> anyhow::Result<Compared> {
     let mut setting = setting(case, traces)?;
     setting.seed = seed;
-    let outcome = twin::run(&setting, policy, &mut until_interrupted)
+    let outcome = workload_sim::run(&setting, policy, &mut until_interrupted)
         .with_context(|| format!("{} under {}", case.workload, case.policy))?;
     let figures = outcome.figures(&case.policy, &case.workload);
     let count = figures.jobs.max(1) as f64;

@@ -9,14 +9,14 @@ use std::time::Duration;
 use anyhow::Context;
 use berth_baselines::registry;
 use berth_planner::View;
-use berth_planner::insight::Insights;
+use berth_planner::estimate::Insights;
 use berth_planner::{PlanLimits, decide};
 use berth_state::{Job, Node, State};
 use berth_types::{
     Attempt, AttemptPhase, Epoch, GpuInfo, GpuShare, GroupSpec, JobId, JobSpec, MILLI, NodeId,
     NodeSpec, Rank, Resources, TaskPhase, TaskPlacement, TaskRecord,
 };
-use berth_world::twin::{self, Setting};
+use berth_world::workload_sim::{self, Setting};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::sia::{self, Case};
@@ -78,7 +78,7 @@ pub fn sia(traces: &Path) -> anyhow::Result<Vec<Row>> {
     let taken_s = least_s(|| {
         let setting = sia::setting(&case, traces)?;
         let mut policy = registry::by_name("sia")?;
-        twin::run(&setting, &mut *policy, &mut until_interrupted)?;
+        workload_sim::run(&setting, &mut *policy, &mut until_interrupted)?;
         Ok(())
     })?;
     let what = "philly-1 under sia, CPU s".to_owned();
@@ -101,7 +101,8 @@ pub fn venus(traces: &Path) -> anyhow::Result<Vec<Row>> {
         let mut setting = Setting::new(Arc::new(cluster), Arc::new(trace));
         setting.overheads = StopCosts::default().overheads();
         let mut policy = registry::by_name("fifo")?;
-        twin::run(&setting, &mut *policy, &mut until_interrupted).context("Venus under fifo")?;
+        workload_sim::run(&setting, &mut *policy, &mut until_interrupted)
+            .context("Venus under fifo")?;
         Ok(())
     })?;
     let what = format!("{} Venus jobs under fifo with backfill, CPU s", jobs.get());

@@ -1,17 +1,17 @@
 //! What a change would do to a cluster that runs: a snapshot of its state is simulated to its end twice, with and without
 //! the change, and waiting and completion times are compared.
 //!
-//! [`snapshot`] reads what the masters saved, [`change`] is what is asked about, [`situation`] makes a run of both, and
-//! [`answer`] compares. Nothing of the cluster is touched.
+//! [`snapshot`] reads what the masters saved, [`change`] is what is asked about, [`scenario`] makes a run of both, and
+//! [`report`] compares. Nothing of the cluster is touched.
 //!
 //! What is not in a snapshot is assumed, and said with the answer: nobody submits anything else, nothing fails, jobs run as
-//! long as those like them did ([`situation::Basis`]), GPUs are as fast as a cluster file says ([`speeds`]), and jobs that
+//! long as those like them did ([`scenario::Basis`]), GPUs are as fast as a cluster file says ([`speeds`]), and jobs that
 //! take more workers gain by them what training usually does.
 
-pub mod answer;
 pub mod change;
+pub mod report;
+pub mod scenario;
 pub mod services;
-pub mod situation;
 pub mod snapshot;
 pub mod speeds;
 
@@ -20,16 +20,16 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use berth_baselines::registry;
-use berth_world::twin::{self, Progress};
+use berth_world::workload_sim::{self, Progress};
 use clap::Args;
 
 use crate::cli::Output;
 use crate::cluster;
 use crate::experiment::StopCosts;
 use crate::output::Bar;
-use answer::{Answer, assumptions};
 use change::{AddNodes, Change};
-use situation::Situation;
+use report::{Answer, assumptions};
+use scenario::Situation;
 use snapshot::Snapshot;
 
 /// What is asked.
@@ -96,7 +96,7 @@ pub fn ask(options: &WhatIfOptions, snapshot: &Snapshot) -> anyhow::Result<Answe
             bar.at((before + progress.finished) as u64);
             ControlFlow::Continue(())
         };
-        twin::run(&situation.setting, &mut *policy, &mut watch)
+        workload_sim::run(&situation.setting, &mut *policy, &mut watch)
             .with_context(|| format!("{}: it cannot be simulated", options.snapshot.display()))
     };
     let as_it_is = simulate(&now, &options.current_policy, 0)?;

@@ -8,11 +8,11 @@ use anyhow::{Context, bail};
 use berth_state::{Job, State};
 use berth_types::service::MAX_REPLICAS;
 use berth_types::{JobSpec, ServiceName, StartRules};
-use berth_world::twin::Outcome;
+use berth_world::workload_sim::Outcome;
 use serde::Serialize;
 
 use super::change::Change;
-use super::situation::Situation;
+use super::scenario::Situation;
 
 /// What a service is to have.
 pub(super) struct Wanted<'s> {

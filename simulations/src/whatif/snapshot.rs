@@ -7,7 +7,7 @@ use berth_policy::history::History;
 use berth_state::Job;
 use berth_state::{State, codec};
 use berth_types::Outcome;
-use berth_world::twin::Cluster;
+use berth_world::workload_sim::Cluster;
 
 use super::speeds::Speeds;
 use crate::load::berth::that_count;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use berth_state::State;
 use berth_types::suitability::accepts_model;
 use berth_types::{JobSpec, NodeId, NodeSpec};
-use berth_world::twin::scaling::gain;
-use berth_world::twin::{Cluster, GpuModel};
+use berth_world::workload_sim::scaling::gain;
+use berth_world::workload_sim::{Cluster, GpuModel};
 
 /// Speeds of all GPU models that a cluster has, as multiples of its commonest one.
 #[derive(Clone, Debug, Default)]

@@ -6,7 +6,7 @@ use berth_baselines::registry;
 use berth_sim::cluster;
 use berth_sim::input::Source;
 use berth_sim::load::{self, Extras, Format, Limits};
-use berth_world::twin::{self, Outcome, Overhead, Setting};
+use berth_world::workload_sim::{self, Outcome, Overhead, Setting};
 
 const CLUSTER: &str = r#"
 [gpu_models.a]
@@ -58,7 +58,7 @@ fn setting(cluster: &str, jobs: &[(u64, u32, u64)]) -> Setting {
 
 fn play(setting: &Setting, policy: &str) -> Outcome {
     let mut policy = registry::by_name(policy).expect("it is listed");
-    twin::run(setting, &mut *policy, &mut twin::unwatched).expect("it runs")
+    workload_sim::run(setting, &mut *policy, &mut workload_sim::unwatched).expect("it runs")
 }
 
 fn ends_s(outcome: &Outcome) -> Vec<Option<u64>> {

@@ -7,7 +7,7 @@ use berth_planner::policy::{Policy, Proposal};
 use berth_planner::{PlanLimits, View, decide};
 use berth_sim::cli::{Arguments, Command};
 use berth_sim::experiment::Workload;
-use berth_world::{guarantees, twin};
+use berth_world::{guarantees, workload_sim};
 use clap::Parser;
 use rand_chacha::ChaCha8Rng;
 
@@ -77,7 +77,7 @@ impl Policy for Careless {
 
     fn propose(&mut self, view: &View, rng: &mut ChaCha8Rng) -> Proposal {
         let mut before = view.clone();
-        before.state.cluster_version = berth_types::rules::GUARANTEES_SINCE - 1;
+        before.state.cluster_version = berth_types::job_rules::GUARANTEES_SINCE - 1;
         let by_name = |name| berth_baselines::by_name(name).expect("a policy");
         for name in ["fifo:backfill=greedy", "sjf", "srtf:preempt=yes"] {
             let plan = decide(&mut *by_name(name), &before, &PlanLimits::default());
@@ -123,11 +123,11 @@ fn the_checkers_notice_each_broken_guarantee() {
     };
     let mut setting = Workload::open(&options.workload, "fifo").unwrap().setting;
     Arc::make_mut(&mut Arc::make_mut(&mut setting.trace).jobs[10].spec).priority = 1;
-    setting.guarantees = twin::Guarantees::Checked;
+    setting.guarantees = workload_sim::Guarantees::Checked;
     let mut policy = Careless {
         noticed: BTreeSet::new(),
     };
-    twin::run(&setting, &mut policy, &mut twin::unwatched).unwrap();
+    workload_sim::run(&setting, &mut policy, &mut workload_sim::unwatched).unwrap();
     assert_eq!(
         Vec::from_iter(policy.noticed),
         ["BACKFILL", "DELAY", "FAIR_SHARE", "PREEMPTION"]

@@ -6,17 +6,17 @@ use std::thread;
 use berth_planner::goodput::GradientNoise;
 use berth_planner::policy::{Policy, Proposal, View};
 use berth_policy::flow::{Flow, FlowConfig};
-use berth_policy::learned::usual::{Gathered, Usual};
+use berth_policy::learned::feature_stats::{Gathered, Usual};
 use berth_policy::learned::{Artifact, Learned, Network, features};
 use berth_policy::{Guard, Priors};
 use berth_types::{
     GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, PolicyArtifact, PolicyChange, PolicyMode,
     Resources,
 };
-use berth_world::twin::adaptive::{
+use berth_world::workload_sim::adaptive::{
     Adaptive, Application, Curve, Knowledge, Profile, StepTime, Tuning,
 };
-use berth_world::twin::{
+use berth_world::workload_sim::{
     Cluster, Outcome, Rounds, Setting, Trace, TraceJob, Truth, run, unwatched,
 };
 use rand_chacha::ChaCha8Rng;

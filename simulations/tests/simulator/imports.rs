@@ -5,7 +5,7 @@ use berth_sim::cluster;
 use berth_sim::describe::Description;
 use berth_sim::input::{InputError, Source};
 use berth_sim::load::{Extras, Format, Limits, Loaded, guess, load};
-use berth_world::twin::Truth;
+use berth_world::workload_sim::Truth;
 
 const NAMES: &str = "JobIDRaw|JobName|User|Submit|Start|End|Elapsed|State|AllocTRES";
 const ROWS: [&str; 3] = [

@@ -3,7 +3,7 @@
 use berth_sim::cluster;
 use berth_sim::input::Source;
 use berth_sim::load::interference;
-use berth_world::twin::Interference;
+use berth_world::workload_sim::Interference;
 
 const TABLE: &str = r#"{
   "k80": { "('A', 1)": { "null": 0.0, "('B', 1)": [0.0, 0.0] } },

@@ -6,7 +6,7 @@ use berth_baselines::registry;
 use berth_sim::cluster;
 use berth_sim::input::Source;
 use berth_sim::load::{self, Extras, Format, Limits};
-use berth_world::twin::{self, Setting};
+use berth_world::workload_sim::{self, Setting};
 
 const CLUSTER: &str = r#"
 [gpu_models.a]
@@ -38,7 +38,8 @@ fn every_policy_finishes_what_comes_between_its_rounds() {
         let trace = loaded.expect("it is sound").trace;
         let setting = Setting::new(Arc::new(cluster), Arc::new(trace));
         let mut policy = registry::by_name(name).expect("it is listed");
-        let outcome = twin::run(&setting, &mut *policy, &mut twin::unwatched).expect("it runs");
+        let outcome = workload_sim::run(&setting, &mut *policy, &mut workload_sim::unwatched)
+            .expect("it runs");
         assert_eq!(outcome.unfinished, 0, "{name}");
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use berth_sim::cluster;
 use berth_sim::input::{InputError, Source};
 use berth_sim::load::{Extras, Format, Limits, Loaded, load};
-use berth_world::twin::{End, Truth};
+use berth_world::workload_sim::{End, Truth};
 use clap::ValueEnum;
 use flate2::Compression;
 use flate2::write::GzEncoder;

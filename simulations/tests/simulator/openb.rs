@@ -4,7 +4,7 @@ use berth_sim::input::{InputError, Source};
 use berth_sim::load::openb::{Arrivals, load, load_packing};
 use berth_sim::load::{Limits, Loaded};
 use berth_types::NodeSpec;
-use berth_world::twin::{Cluster, End, Rigid, Truth};
+use berth_world::workload_sim::{Cluster, End, Rigid, Truth};
 
 const PODS: &str = "\
 name,cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec,qos,pod_phase,creation_time,deletion_time,scheduled_time

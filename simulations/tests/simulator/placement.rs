@@ -8,7 +8,7 @@ use berth_sim::input::Source;
 use berth_sim::load::outages::OutageTrace;
 use berth_sim::load::speeds::SpeedTable;
 use berth_sim::load::{self, Limits};
-use berth_world::twin::{self, Guarantees, Outcome, Setting};
+use berth_world::workload_sim::{self, Guarantees, Outcome, Setting};
 
 const CLUSTER: &str = r#"
 [gpu_models.Tesla-K80]
@@ -69,10 +69,10 @@ fn speeds(text: &str, setting: &mut Setting) -> Result<(), String> {
 }
 
 fn run(setting: &Setting, policy: &str) -> Outcome {
-    let outcome = twin::run(
+    let outcome = workload_sim::run(
         setting,
         &mut *by_name(policy).expect("it is listed"),
-        &mut twin::unwatched,
+        &mut workload_sim::unwatched,
     )
     .expect("it ends");
     assert_eq!(outcome.unfinished, 0);

@@ -13,7 +13,9 @@ use berth_state::apply::{CommandResult, apply};
 use berth_state::command::ProposalTag;
 use berth_state::{Command, LogEntry};
 use berth_types::{GpuInfo, GroupSpec, JobSpec, NodeSpec, Resources};
-use berth_world::twin::{Cluster, End, Rigid, Setting, Trace, TraceJob, Truth, run, unwatched};
+use berth_world::workload_sim::{
+    Cluster, End, Rigid, Setting, Trace, TraceJob, Truth, run, unwatched,
+};
 use proptest::prelude::*;
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
@@ -116,7 +118,7 @@ fn twin(policy: &str) -> Chart {
     let mut policy = berth_baselines::by_name(policy).expect("a known policy");
     let outcome = run(&setting(), &mut *policy, &mut unwatched).expect("a sound workload");
     assert_eq!(outcome.unfinished, 0);
-    let span = |span: &berth_world::twin::Span| {
+    let span = |span: &berth_world::workload_sim::Span| {
         let node = span.node as u32 + 1;
         let gpu = span.gpu.into();
         (span.job, span.start_ms, span.end_ms, node, gpu)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use berth_baselines::by_name;
 use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources};
-use berth_world::twin::{
+use berth_world::workload_sim::{
     Cluster, End, Foresight, Outcome, Rigid, Setting, Trace, TraceJob, Truth, run,
 };
 
@@ -78,7 +78,12 @@ fn under(policy: &str, foresight: Foresight) -> Outcome {
     setting.checks = true;
     setting.foresight = foresight;
     let mut policy = by_name(policy).expect("it is a policy");
-    run(&setting, &mut *policy, &mut berth_world::twin::unwatched).expect("it runs")
+    run(
+        &setting,
+        &mut *policy,
+        &mut berth_world::workload_sim::unwatched,
+    )
+    .expect("it runs")
 }
 
 /// Keys in the order of the ends.

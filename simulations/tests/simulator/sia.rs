@@ -8,7 +8,7 @@ use berth_sim::input::Source;
 use berth_sim::load::Limits;
 use berth_sim::load::sia::{Reading, read};
 use berth_sim::load::sia_profiles::{self, Applications, GPU_TYPES};
-use berth_world::twin::adaptive::Application;
+use berth_world::workload_sim::adaptive::Application;
 
 fn applications() -> Applications {
     let noise = GradientNoise {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_sim::cli::{Arguments, Command};
 use berth_sim::experiment::Workload;
-use berth_world::twin;
+use berth_world::workload_sim;
 use clap::Parser;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
@@ -97,7 +97,8 @@ fn mean_gpus(site: &str, policy: &str, kind: Jobs) -> BTreeMap<String, f64> {
     let mut setting = Workload::open(&options.workload, policy)
         .expect("it loads")
         .setting;
-    (setting.guarantees, setting.until_ms) = (twin::Guarantees::Checked, Some(1_000 * MONTH_S));
+    (setting.guarantees, setting.until_ms) =
+        (workload_sim::Guarantees::Checked, Some(1_000 * MONTH_S));
     for (job, model) in Arc::make_mut(&mut setting.trace)
         .jobs
         .iter_mut()
@@ -109,8 +110,8 @@ fn mean_gpus(site: &str, policy: &str, kind: Jobs) -> BTreeMap<String, f64> {
             .extend((kind == Jobs::WholeNodesByModel).then(|| model.to_string()));
     }
     let mut policy = berth_baselines::by_name(policy).expect("a policy");
-    let outcome =
-        twin::run(&setting, &mut *policy, &mut twin::unwatched).expect("every plan passes");
+    let outcome = workload_sim::run(&setting, &mut *policy, &mut workload_sim::unwatched)
+        .expect("every plan passes");
     let mut means = BTreeMap::new();
     for (job, ran) in setting.trace.jobs.iter().zip(&outcome.jobs) {
         let name = job.spec.name.clone() + &job.spec.groups[0].resources.gpu_types.concat();

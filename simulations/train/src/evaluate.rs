@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use berth_baselines::Sia;
-use berth_planner::insight::Insight;
+use berth_planner::estimate::Insight;
 use berth_planner::policy::{Policy, Proposal, View};
 use berth_policy::Priors;
 use berth_policy::flow::{Flow, FlowConfig};
@@ -15,8 +15,8 @@ use berth_policy::packing::Weights;
 use berth_sim::compare::statistics::Mean;
 use berth_sim::load::sia::Reading;
 use berth_state::health::Telemetry;
-use berth_world::twin;
-use berth_world::twin::adaptive::Knowledge;
+use berth_world::workload_sim;
+use berth_world::workload_sim::adaptive::Knowledge;
 use clap::{Args, ValueEnum};
 use rand_chacha::ChaCha8Rng;
 
@@ -346,7 +346,7 @@ struct Bench {
     past: Priors,
     past_without: Priors,
     networks: Vec<Network>,
-    mechanism: twin::Mechanism,
+    mechanism: workload_sim::Mechanism,
 }
 
 impl Bench {
@@ -370,7 +370,7 @@ impl Bench {
         };
         let config = FlowConfig::default();
         let mut policy: Box<dyn Policy> = match row.kind {
-            Kind::Alone => return Times::of(&twin::alone(&setting)),
+            Kind::Alone => return Times::of(&workload_sim::alone(&setting)),
             Kind::Sia(_) => Box::new(Sia::default()),
             Kind::Told => Box::new(Told {
                 policy: Box::new(Sia::default()),

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use berth_baselines::Fgd;
 use berth_planner::View;
-use berth_planner::insight::Insights;
-use berth_policy::packing::ask::Ask;
+use berth_planner::estimate::Insights;
+use berth_policy::packing::request::Ask;
 use berth_policy::packing::{LearnedPacking, Packer, Rule, Typical, Weights, Workload};
 use berth_sim::reproduce::openb::{LISTS, Packing};
 use berth_state::apply::apply;

@@ -13,7 +13,7 @@ use berth_policy::Priors;
 use berth_sim::load::sia::Reading;
 use berth_sim::load::sia_profiles::Applications;
 use berth_types::NodeSpec;
-use berth_world::twin::{Cluster, Faults, NodeFaults, Setting, Stragglers};
+use berth_world::workload_sim::{Cluster, Faults, NodeFaults, Setting, Stragglers};
 
 use crate::workloads::{LEFT_OUT, Library, MEASURED_GPUS, TRAINING, setting};
 use berth_scaling::random::Random;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use berth_sim::experiment::StopCosts;
 use berth_sim::load::sia::Reading;
 use berth_types::MILLI;
-use berth_world::twin::{Setting, TraceJob, Truth};
+use berth_world::workload_sim::{Setting, TraceJob, Truth};
 
 use crate::recorded::with_jobs;
 use crate::workloads::{Case, Library};

@@ -7,8 +7,8 @@ use berth_scaling::random::Random;
 use berth_sim::experiment::StopCosts;
 use berth_sim::load::speeds::SpeedTable;
 use berth_types::{GpuInfo, GroupSpec, JobSpec, MILLI, NodeSpec, Resources, RestartSpec};
-use berth_world::twin::generate::{Published, Recipe, generate};
-use berth_world::twin::{
+use berth_world::workload_sim::generate::{Published, Recipe, generate};
+use berth_world::workload_sim::{
     Cluster, End, NodeFaults, Readings, Rigid, Setting, Trace, TraceJob, Truth,
 };
 

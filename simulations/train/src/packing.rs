@@ -7,7 +7,7 @@ use std::io::Write;
 
 use berth_baselines::Fgd;
 use berth_planner::policy::Policy;
-use berth_policy::packing::outlook::{COUNT, NUMBERS};
+use berth_policy::packing::features::{COUNT, NUMBERS};
 use berth_policy::packing::{LearnedPacking, Packer, Typical, Weights};
 use berth_sim::compare::statistics::Mean;
 use berth_sim::reproduce::openb::{LISTS, Packing};

@@ -9,7 +9,7 @@ use berth_sim::experiment::costs::SaveEvery;
 use berth_sim::input::Source;
 use berth_sim::load::{self, Extras, Format, Limits};
 use berth_types::NodeSpec;
-use berth_world::twin::{Cluster, Setting, Trace, TraceJob, Truth};
+use berth_world::workload_sim::{Cluster, Setting, Trace, TraceJob, Truth};
 
 use crate::workloads::traces;
 use berth_scaling::random::Random;

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use anyhow::bail;
 use berth_planner::policy::Policy;
-use berth_world::twin::{self, Outcome, Setting};
+use berth_world::workload_sim::{self, Outcome, Setting};
 
 /// One job of so many is among the slowest.
 const SLOWEST: usize = 50;
@@ -31,7 +31,7 @@ pub struct Times {
 /// # Errors
 /// If the run breaks off, or a job never ended.
 pub fn rollout(setting: &Setting, policy: &mut dyn Policy) -> anyhow::Result<Times> {
-    let outcome = twin::run(setting, policy, &mut |_| ControlFlow::Continue(()))?;
+    let outcome = workload_sim::run(setting, policy, &mut |_| ControlFlow::Continue(()))?;
     Times::of(&outcome)
 }
 

@@ -1,15 +1,15 @@
 //! `berth-train scaler`: the shipped weights for services, by policy gradients on made-up loads and half of the recorded ones.
 //!
-//! The episodes are [`berth_scaling::twin::learn`]'s. libtorch finds the gradient of their likelihood, and takes the steps.
+//! The episodes are [`berth_scaling::fluid_model::learn`]'s. libtorch finds the gradient of their likelihood, and takes the steps.
 
 use std::io::Write;
 use std::path::PathBuf;
 
+use berth_scaling::fluid_model::load::{Load, spread};
+use berth_scaling::fluid_model::synthetic;
+use berth_scaling::fluid_model::training::{Lesson, NOISE, Pair};
 use berth_scaling::network::{FIRST, Network, SHIPPED, WEIGHTS};
 use berth_scaling::random::Random;
-use berth_scaling::twin::learn::{Lesson, NOISE, Pair};
-use berth_scaling::twin::load::{Load, spread};
-use berth_scaling::twin::made_up;
 use berth_sim::output::{self, Bar};
 use clap::Args;
 use safetensors::tensor::TensorView;
@@ -55,7 +55,7 @@ fn lesson_load(number: usize) -> anyhow::Result<Load> {
         0 => (8.0, 120.0),
         _ => (random.magnitude(1.0, 40.0), random.magnitude(20.0, 600.0)),
     };
-    let ticks = spread(&made_up::minutes(6, number as u64), 60.0, 0);
+    let ticks = spread(&synthetic::minutes(6, number as u64), 60.0, 0);
     let mut load = Load::for_replicas(ticks, replicas, start_s, 0.01);
     load.worth = f64::from(u8::from(number % 4 != 1));
     Ok(load)
@@ -152,7 +152,7 @@ mod tests {
         }));
         let weights = Tensor::from_slice(&Network::untrained(0).0[..]).set_requires_grad(true);
         gain(&weights, &pairs).backward();
-        let own = Tensor::from_slice(&berth_scaling::twin::learn::gradient(&pairs));
+        let own = Tensor::from_slice(&berth_scaling::fluid_model::training::gradient(&pairs));
         assert!(
             own.abs().max().double_value(&[]) > 1.0
                 && weights.grad().allclose(&own, 1e-3, 1e-2, false)

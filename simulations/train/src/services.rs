@@ -5,12 +5,12 @@ use std::io::Write;
 
 use berth_policy::learned::Artifact;
 use berth_replica::{history_of, learnt_of};
+use berth_scaling::fluid_model::Outcome;
+use berth_scaling::fluid_model::compare::{SCALERS, outcome};
+use berth_scaling::fluid_model::load::{Load, spread};
+use berth_scaling::fluid_model::training::{self, Own};
 use berth_scaling::network::Network;
 use berth_scaling::scaler::Terms;
-use berth_scaling::twin::Outcome;
-use berth_scaling::twin::compare::{SCALERS, outcome};
-use berth_scaling::twin::learn::{self, Own};
-use berth_scaling::twin::load::{Load, spread};
 use berth_scaling::{DAY, MINUTE};
 use berth_sim::load::requests;
 use berth_state::State;
@@ -95,7 +95,7 @@ pub fn train(
         let before = (present.scalers.get(&names[at].to_string())).and_then(|own| Network::of(own));
         let (load, shipped) = (load_of(state, names[at], seed), Network::shipped());
         let weights = (before.as_ref(), &shipped);
-        Ok(load.and_then(|load| learn::own(&load, weights, 0..load.requests.len(), seed)))
+        Ok(load.and_then(|load| training::own(&load, weights, 0..load.requests.len(), seed)))
     })?;
     let trained = names.into_iter().zip(trained);
     Ok(trained

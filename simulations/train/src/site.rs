@@ -10,14 +10,14 @@ use anyhow::ensure;
 use berth_planner::policy::Policy;
 use berth_policy::learned::{Artifact, Learned, shipped};
 use berth_policy::{Priors, guard};
-use berth_scaling::twin::learn::Own;
+use berth_scaling::fluid_model::training::Own;
 use berth_sim::experiment::workload::{Workload, WorkloadOptions, by_name};
 use berth_sim::load::berth::fidelity::{Fidelity, Recorded};
 use berth_sim::load::{self, Format};
 use berth_sim::output;
 use berth_state::State;
 use berth_types::{DEFAULT_QUEUE, PolicyMode, Training, WeekReplay};
-use berth_world::twin::{self, Setting, TraceJob};
+use berth_world::workload_sim::{self, Setting, TraceJob};
 use clap::Args;
 
 use crate::comparison::Comparison;
@@ -93,10 +93,10 @@ fn that_run_today(setting: &Setting) -> anyhow::Result<Vec<TraceJob>> {
         rules.is_none_or(|rules| job.spec.min_milligpu() <= rules.limit_milligpu)
     };
     let mut jobs = Vec::from_iter(setting.trace.jobs.iter().filter(fits).cloned());
-    let outcome = twin::run(
+    let outcome = workload_sim::run(
         &with_jobs(setting, jobs.clone()),
         &mut *by_name("fifo:backfill=greedy")?,
-        &mut twin::unwatched,
+        &mut workload_sim::unwatched,
     )?;
     let waits = BTreeSet::from_iter(
         outcome
@@ -222,7 +222,7 @@ impl Site {
     /// last week of both.
     fn check_replay(&self, recorded: &Recorded) -> anyhow::Result<(Fidelity, WeekReplay)> {
         let replay = |mut policy: Box<dyn Policy>| {
-            twin::run(&self.setting, &mut *policy, &mut twin::unwatched)
+            workload_sim::run(&self.setting, &mut *policy, &mut workload_sim::unwatched)
         };
         let (current, fifo) = (replay(self.current_policy()?)?, replay(by_name("fifo")?)?);
         let week_ms = self

@@ -4,7 +4,7 @@ use berth_policy::Priors;
 use berth_policy::learned::features::SCHEMA;
 use berth_policy::learned::{Artifact, Learned, Usual};
 use berth_sim::load::sia::Reading;
-use berth_world::twin::Mechanism;
+use berth_world::workload_sim::Mechanism;
 
 use crate::lessons::{Course, Lesson};
 use crate::mix;
@@ -126,7 +126,7 @@ impl Queues {
                 }
             };
             if turn / 2 % 2 == 1 {
-                berth_sim::experiment::habits::Habits::MIXED.apply(&mut setting);
+                berth_sim::experiment::behaviour::Habits::MIXED.apply(&mut setting);
             }
             Measured::new(Lesson {
                 setting,

@@ -2,8 +2,8 @@
 
 use berth_planner::policy::{Policy, Proposal, View};
 use berth_policy::flow::{Flow, FlowConfig};
+use berth_policy::learned::feature_stats::{Gathered, Usual};
 use berth_policy::learned::features;
-use berth_policy::learned::usual::{Gathered, Usual};
 use rand_chacha::ChaCha8Rng;
 
 use crate::lessons::Course;

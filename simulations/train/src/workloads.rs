@@ -12,7 +12,7 @@ use berth_sim::load::Limits;
 use berth_sim::load::sia::{self, Reading};
 use berth_sim::load::sia_profiles::{self, Applications, GPU_TYPES};
 use berth_types::NodeSpec;
-use berth_world::twin::{Cluster, NodeFaults, Rounds, Setting, Trace, TraceJob};
+use berth_world::workload_sim::{Cluster, NodeFaults, Rounds, Setting, Trace, TraceJob};
 
 use crate::rollout::rollout;
 

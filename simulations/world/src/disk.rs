@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use berth_raft::{Persist, Recovered};
 use berth_state::FinishedJob;
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 
 /// How fast a disk is.
 #[derive(Clone, Copy, Debug)]
@@ -148,7 +148,7 @@ mod tests {
     use berth_raft::{HardState, Persist, Recovered};
 
     use super::{Disk, DiskSpeed};
-    use crate::dice::Dice;
+    use crate::rng::Dice;
 
     fn batch(number: u64) -> Persist {
         let hard_state = HardState {

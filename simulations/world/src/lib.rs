@@ -8,34 +8,34 @@
 //! Start reading at [`run_seed`], then [`options`] (what a seed draws), `world` (the event loop) and `checkers` (the
 //! promises).
 
-mod calendar;
 mod checkers;
-mod chronicle;
 mod client;
-mod dice;
 mod digest;
 mod disk;
-mod garbage;
+mod event_log;
+mod event_queue;
+mod garbage_policy;
 pub mod guarantees;
-mod host;
 mod kubernetes;
 mod machine;
+mod master_host;
+mod math;
 mod network;
-mod number;
 pub mod options;
 mod pairing;
 mod report;
+mod rng;
 mod stream;
 pub mod training;
-pub mod twin;
 mod workload;
+pub mod workload_sim;
 mod world;
 
 use berth_planner::policy::Policy;
 
-pub use chronicle::TAIL_LINES;
 pub use digest::Digest;
 pub use disk::DiskSpeed;
+pub use event_log::TAIL_LINES;
 pub use network::{NetworkCounts, NetworkRates};
 pub use options::{FaultKind, Options};
 pub use report::{JobCounts, SeedReport, Violation};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 
 /// An end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -131,7 +131,7 @@ impl Network {
 #[cfg(test)]
 mod tests {
     use super::{Network, NetworkRates, Place};
-    use crate::dice::Dice;
+    use crate::rng::Dice;
 
     #[test]
     fn cuts_are_one_way_until_mended() {

@@ -3,9 +3,9 @@
 
 use std::fmt;
 
-use crate::dice::Dice;
 use crate::disk::DiskSpeed;
 use crate::network::NetworkRates;
+use crate::rng::Dice;
 
 /// A kind of injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -8,7 +8,7 @@ use berth_types::{
     QueueChange, Resources, RestartSpec, When,
 };
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 
 const GIB: u64 = 1 << 30;
 /// GPUs of each machine that is there for a large gang.
@@ -467,7 +467,7 @@ fn worker_fits(group: &GroupSpec, node: &NodeSpec, free: (u32, u32, u64)) -> boo
 #[cfg(test)]
 mod tests {
     use super::{Workload, draw_node};
-    use crate::dice::Dice;
+    use crate::rng::Dice;
 
     #[test]
     fn every_job_is_sound_and_most_fit() {

@@ -5,11 +5,11 @@
 mod accounts;
 mod cluster;
 mod commands;
-mod files;
 mod ledger;
-mod left;
 mod limits;
+mod losses;
 mod nodes;
+mod parser;
 mod partitions;
 mod qos;
 
@@ -89,7 +89,7 @@ struct Importer<'a> {
 /// For a file or a line that cannot be read, and for a configuration that masters would refuse.
 pub fn import(request: &Request, read: Reader<'_>) -> Result<Imported, Refusal> {
     let mut ledger = Ledger::new(&request.accepted_losses);
-    let mut files = files::read(request, read, &mut ledger)?;
+    let mut files = parser::read(request, read, &mut ledger)?;
     let mut importer = Importer {
         request,
         ledger,
@@ -99,7 +99,7 @@ pub fn import(request: &Request, read: Reader<'_>) -> Result<Imported, Refusal> 
         closed_nodes: BTreeSet::new(),
         idle_partitions: BTreeSet::new(),
     };
-    let lines = left::Lines::of(&files);
+    let lines = losses::Lines::of(&files);
     importer.read_rules(&mut files)?;
     importer.add_nodes(&mut files)?;
     importer.add_all_qos(&mut files)?;

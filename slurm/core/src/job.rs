@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use berth_job::moment::Nearest;
-use berth_types::messages::{Notify, Occasion, is_address};
-use berth_types::script::{MAX_NOTE_BYTES, MAX_RECORDED_OPTIONS, RecordedOption};
+use berth_job::timestamp::Nearest;
+use berth_types::notifications::{Notify, Occasion, is_address};
+use berth_types::slurm_job::{MAX_NOTE_BYTES, MAX_RECORDED_OPTIONS, RecordedOption};
 use berth_types::{
     ArraySpec, Batch, Booking, ComponentNames, GroupSpec, HeldFor, Image, JobSpec, Layout,
     LimitSignal, Mount, Origin, RestartSpec, Setup, Unmet, When,
@@ -91,7 +91,7 @@ pub fn ask(
     spec.name = name(options, command).to_owned();
     spec.user.clone_from(&caller.user);
     spec.tasks.allocation = true;
-    let mut caveats = crate::ignored::of_options(options);
+    let mut caveats = crate::warnings::of_options(options);
     spec.time_limit_ms = time_limit(components, &mut caveats)?.unwrap_or(spec.time_limit_ms);
     spec.priority = priority(options)?.unwrap_or(spec.priority);
     spec.work_dir = absolute(
@@ -133,7 +133,7 @@ pub fn ask(
         exact_gpus: components.iter().all(crate::step::is_spread),
         ..deadline(&spec, options, caller)?
     }));
-    caveats.extend(crate::ignored::of_heterogeneous(&spec, options));
+    caveats.extend(crate::warnings::of_heterogeneous(&spec, options));
     Ok(Asked {
         has_tmp: spec.groups.iter().any(has_scratch),
         spec,
@@ -436,7 +436,7 @@ fn group(options: &Options, warnings: &mut Vec<String>) -> Result<GroupSpec, Ref
         })?
         .filter(|bytes| *bytes > 0);
     group.resources.counted = scratch
-        .map(|bytes| (berth_types::counted::SCRATCH.to_owned(), bytes))
+        .map(|bytes| (berth_types::custom_resources::SCRATCH.to_owned(), bytes))
         .into_iter()
         .collect();
     Ok(group)

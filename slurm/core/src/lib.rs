@@ -9,13 +9,12 @@
 pub mod commands;
 pub mod dependency;
 pub mod environment;
-mod foreign;
-pub mod ignored;
+pub mod error_messages;
 pub mod import;
 pub mod job;
 pub mod options;
 pub mod partition;
-pub mod refusals;
+mod pbs_lsf;
 pub mod script;
 pub mod settings;
 pub mod show;
@@ -23,6 +22,7 @@ pub mod signal;
 pub mod step;
 pub mod values;
 pub mod verbose;
+pub mod warnings;
 
 /// The release that is followed.
 pub const VERSION: &str = "24.11.5";

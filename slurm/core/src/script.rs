@@ -24,7 +24,7 @@ impl Head {
         if self.components != [Options::default()] {
             return Ok(self.foreign.is_empty());
         }
-        self.components = vec![crate::foreign::options(&self.foreign)?];
+        self.components = vec![crate::pbs_lsf::options(&self.foreign)?];
         Ok(true)
     }
 }

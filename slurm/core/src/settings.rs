@@ -1,6 +1,6 @@
 //! The `Key=Value` words of `scontrol update`, `create` and `delete`, as changes.
 
-use berth_job::moment::Nearest;
+use berth_job::timestamp::Nearest;
 use berth_types::{Amendment, JobUpdate, NewTimeLimit, QueueTerms, Revision, Window};
 
 use crate::dependency::{self, Dependencies};

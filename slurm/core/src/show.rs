@@ -1,13 +1,13 @@
 //! Berth's jobs, steps, nodes and queues in the formats of Slurm's commands. What Berth does not know is empty or `N/A`.
 
-pub mod accounts;
-mod blanks;
-mod facts;
 mod format;
+mod job_fields;
 pub mod json;
+mod json_defaults;
 pub mod nodes;
 pub mod rows;
 pub mod sacct;
+pub mod sacctmgr;
 pub mod scontrol;
 pub mod select;
 pub mod sinfo;
@@ -80,7 +80,7 @@ impl Site {
     fn account_field(&self, user: &str, field: fn(&Ids) -> String) -> String {
         self.accounts
             .get(user)
-            .map_or_else(|| facts::NONE.to_owned(), field)
+            .map_or_else(|| job_fields::NONE.to_owned(), field)
     }
 }
 

@@ -1,6 +1,6 @@
 //! A signal for a job's steps reaches only tasks that run, so `scancel` gives a new job time to start them.
 
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{JobView, StepRecord};
 
 /// The time for a new attempt to start its first step.

@@ -4,8 +4,8 @@ mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::allotment::{Component, runs};
 use berth_types::layout::{MAX_LAYOUT_TASKS, spread};
+use berth_types::slurm_env::{Component, runs};
 use berth_types::{JobId, Layout};
 
 use crate::options::Options;

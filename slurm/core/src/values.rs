@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_job::moment::{self, Nearest};
+use berth_job::timestamp::{self, Nearest};
 use berth_job::{Files, NoFiles};
 use berth_types::{Indices, JobId, hostlist};
 use jiff::tz::TimeZone;
@@ -254,7 +254,7 @@ pub fn moment(text: &str, now_ms: u64, zone: &TimeZone, nearest: Nearest) -> Opt
         .or_else(|| time_of_day(&text.to_lowercase()))
         .or_else(|| american_date(text, now_ms, zone))
         .unwrap_or_else(|| text.to_owned());
-    let at = moment::read(
+    let at = timestamp::read(
         &format!("{said} Here/Local"),
         Duration::from_millis(now_ms),
         nearest,
@@ -356,7 +356,7 @@ pub struct Named {
     pub job: JobId,
     /// Some elements of the array.
     pub elements: Option<Indices>,
-    /// A number, or [`SCRIPT_STEP`](berth_types::script::SCRIPT_STEP).
+    /// A number, or [`SCRIPT_STEP`](berth_types::slurm_job::SCRIPT_STEP).
     pub step: Option<u32>,
     /// The number behind `+`.
     pub component: Option<usize>,
@@ -376,7 +376,7 @@ impl Named {
     /// Reads one.
     pub fn of(text: &str) -> Option<Self> {
         let (job, step) = match text.trim().split_once('.') {
-            Some((job, "batch")) => (job, Some(berth_types::script::SCRIPT_STEP)),
+            Some((job, "batch")) => (job, Some(berth_types::slurm_job::SCRIPT_STEP)),
             Some((job, step)) => (job, Some(step.parse().ok()?)),
             None => (text.trim(), None),
         };

@@ -8,7 +8,7 @@ use berth_slurm::options::Options;
 use berth_slurm::settings::{JobSettings, Settings, abbreviates};
 use berth_slurm::show::select::Selection;
 use berth_slurm::values::{self, Named};
-use berth_slurm::{Refusal, refusals};
+use berth_slurm::{Refusal, error_messages};
 use berth_types::{
     Conditions, Dependency, HealthStage, JobId, JobState, NewTimeLimit, NodeState, NodeView, Window,
 };
@@ -25,7 +25,7 @@ async fn for_jobs(
     act: impl AsyncFn(&Client, JobId) -> Result<(), Error>,
 ) -> Done {
     let all = Named::all(ids)
-        .map_err(|id| Refusal::bare(format!("{} for job {id}", refusals::UNKNOWN)))?;
+        .map_err(|id| Refusal::bare(format!("{} for job {id}", error_messages::UNKNOWN)))?;
     if all.is_empty() {
         return refuse("no job is named");
     }
@@ -53,7 +53,7 @@ async fn for_named(
                 }
                 note(&printable(&format!(
                     "{} for job {named}",
-                    refusals::of_change(&error)
+                    error_messages::of_change(&error)
                 )));
                 code = 1;
             }

@@ -2,9 +2,9 @@
 
 use berth_slurm::environment::Env;
 use berth_slurm::values::Named;
-use berth_slurm::{Refusal, refusals};
+use berth_slurm::{Refusal, error_messages};
 use berth_types::JobId;
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 
 use crate::host::Host;
 use crate::{Done, print, refuse};
@@ -25,7 +25,8 @@ pub(super) fn list(words: &[String]) -> Done {
     let id = words.first().filter(|id| *id != "*");
     let named = id
         .map(|id| {
-            Named::of(id.trim_end_matches(".*")).ok_or_else(|| Refusal::new(refusals::UNKNOWN))
+            Named::of(id.trim_end_matches(".*"))
+                .ok_or_else(|| Refusal::new(error_messages::UNKNOWN))
         })
         .transpose()?;
     let line = |pid: u32| {

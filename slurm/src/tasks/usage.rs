@@ -11,7 +11,7 @@ use nix::sys::time::TimeValLike;
 use rustix::io::Errno;
 use rustix::process::{Pid, getpid, test_kill_process};
 
-use super::program::TASK_PID;
+use super::process::TASK_PID;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 

@@ -1,7 +1,7 @@
 //! A shared library with NVML's C interface, driven by a scenario file: what an agent sees of GPUs on a machine that has
 //! none, through the very code that talks to the driver.
 //!
-//! Owns the scenario's format ([`scenario`]), its clock ([`scene`]) and the exported functions ([`exports`]). Must not
+//! Owns the scenario's format ([`scenario`]), its clock ([`playback`]) and the exported functions ([`exports`]). Must not
 //! know: who loads it. Layouts are `nvml-wrapper-sys`'s, so they are the driver's.
 //!
 //! The scenario is the file named by `FAKE_NVML_SCENARIO`. Its time 0 is the file's modification time, so a library
@@ -13,8 +13,8 @@
 
 pub mod captures;
 pub mod exports;
+pub mod playback;
 pub mod scenario;
-pub mod scene;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -35,7 +35,7 @@ impl Stage {
         }
     }
 
-    /// What [`scene::VARIABLE`] must name.
+    /// What [`playback::VARIABLE`] must name.
     pub fn file(&self) -> &Path {
         &self.file
     }

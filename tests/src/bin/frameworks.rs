@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use berth_tests::launched::{ALL, Example};
+use berth_tests::examples::{ALL, Example};
 use clap::Parser;
 
 /// Starts, cancels and interrupts real frameworks. Their environments are installed below `.deps/frameworks`.

@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use berth_tests::figures::{Spread, seconds, table};
-use berth_tests::kills;
-use berth_tests::power::{self, Cuts};
+use berth_tests::kill_rounds::{self, Outcome, Round, Rounds};
+use berth_tests::power_cuts::{self, Cuts};
 use berth_tests::process::asked_to_end;
-use berth_tests::rounds::{self, Outcome, Round, Rounds};
+use berth_tests::recovery;
 use berth_tests::scenario::{self, Ground, Scenario};
+use berth_tests::stats::{Spread, seconds, table};
 use clap::Parser;
 use serde_json::{Value, json};
 
@@ -201,7 +201,7 @@ async fn power_cuts(args: &Args, count: usize, json: bool) -> anyhow::Result<(bo
             dir: args.dir.clone(),
         };
         at += 1;
-        let verdict = power::run(&cuts, &mut |_| {
+        let verdict = power_cuts::run(&cuts, &mut |_| {
             done += 1;
             let left = left(started, done, count);
             eprintln!("cut {done} of {count} ({storage}, masters: {masters}); about {left} left");
@@ -255,7 +255,7 @@ async fn rounds_of_kills(args: &Args, count: usize, json: bool) -> anyhow::Resul
     );
     let mut done: Vec<Round> = Vec::new();
     let started = Instant::now();
-    let verdict = rounds::run(&rounds, &mut |round| {
+    let verdict = kill_rounds::run(&rounds, &mut |round| {
         done.push(round.clone());
         let left = left(started, done.len(), count);
         eprintln!(
@@ -349,7 +349,7 @@ async fn times_of_kills(args: &Args, work: &Work, json: bool) -> anyhow::Result<
     if work.leader_kills > 0 {
         eprintln!("{} kills of the leader", work.leader_kills);
         let mut tell = progress("kill");
-        let times = kills::leaders(args.dir.clone(), work.leader_kills, &mut tell).await?;
+        let times = recovery::leaders(args.dir.clone(), work.leader_kills, &mut tell).await?;
         rows.push((
             "leader killed: next accepted write",
             times.next_write.spread(),
@@ -364,7 +364,7 @@ async fn times_of_kills(args: &Args, work: &Work, json: bool) -> anyhow::Result<
     if work.node_kills > 0 {
         eprintln!("{} kills of a node under a gang of 4", work.node_kills);
         let mut tell = progress("kill");
-        let times = kills::nodes(args.dir.clone(), work.node_kills, &mut tell).await?;
+        let times = recovery::nodes(args.dir.clone(), work.node_kills, &mut tell).await?;
         rows.push((
             "node killed: known as lost",
             times.detected.spread(),
@@ -379,7 +379,7 @@ async fn times_of_kills(args: &Args, work: &Work, json: bool) -> anyhow::Result<
     if work.task_kills > 0 {
         eprintln!("{} kills of a task of a gang of 4", work.task_kills);
         let mut tell = progress("kill");
-        let times = kills::tasks(args.dir.clone(), work.task_kills, &mut tell).await?;
+        let times = recovery::tasks(args.dir.clone(), work.task_kills, &mut tell).await?;
         rows.push((
             "task killed: its gang runs again",
             times.spread(),

@@ -7,7 +7,7 @@ use anyhow::ensure;
 
 use super::{Ground, Measured, SOON, end, epoch, nothing_held, wait_for};
 use crate::cluster::Cluster;
-use crate::paced::{self, Gang, STEP};
+use crate::stragglers::{self, Gang, STEP};
 
 /// Steps after which there is a checkpoint.
 const SAVED: u64 = 25;
@@ -29,7 +29,7 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
     .await?;
     gang.reach(&client, SAVED).await?;
 
-    let since = paced::next_event(&client).await?;
+    let since = stragglers::next_event(&client).await?;
     gang.grounds[2].delay_input(Duration::from_secs(86_400));
     let silent = Instant::now();
     gang.event(&client, "job.hangs", since, SOON).await?;
@@ -47,7 +47,7 @@ async fn play(cluster: &mut Cluster, ground: &Ground) -> anyhow::Result<Measured
             .flat_map(|attempt| std::fs::read_dir(attempt).into_iter().flatten().flatten())
             .filter_map(|task| std::fs::read_to_string(task.path().join("stderr.log")).ok())
             .collect();
-        logs.iter().filter(|log| log.contains("train.py")).count() == paced::RANKS
+        logs.iter().filter(|log| log.contains("train.py")).count() == stragglers::RANKS
     };
     wait_for("every rank's stack is in its log", SOON, shown).await?;
 

@@ -11,7 +11,7 @@ use super::{Ground, Measured, SOON};
 use crate::client::Client;
 use crate::cluster::{Cluster, Plan};
 use crate::config::{Settings, configure};
-use crate::{lessons, wait};
+use crate::{learned_order, wait};
 
 /// On one GPU the last job ends at the same time in any order, so chance cannot make a candidate lose by its slowest jobs.
 const GPUS: u32 = 1;
@@ -39,7 +39,7 @@ pub(super) async fn run(ground: &Ground) -> anyhow::Result<Measured> {
 
 async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
     let (mut measured, client) = (Measured::default(), cluster.client()?);
-    lessons::give(&client, HISTORY).await?;
+    learned_order::give(&client, HISTORY).await?;
     train_in(cluster, ELECTED).await?;
     // At the lowest priority, it waits for whatever else the machine does.
     let (first, _) = wait::until("the leader has trained", 5 * SOON, async || {
@@ -59,7 +59,7 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
             "it is not live: {:?}",
             steps(&client).await?
         );
-        lessons::give(&client, 10).await?;
+        learned_order::give(&client, 10).await?;
     }
     let told = steps(&client).await?;
     ensure!(
@@ -74,11 +74,11 @@ async fn play(cluster: &mut Cluster) -> anyhow::Result<Measured> {
         "the night's replay of the last week is not shown: {replay}"
     );
 
-    lessons::noted().await;
+    learned_order::noted().await;
     cluster.kill_master(client.leader().await?);
-    lessons::examine(cluster, &client, GPUS).await?;
+    learned_order::examine(cluster, &client, GPUS).await?;
 
-    lessons::give(&client, HISTORY / 2).await?;
+    learned_order::give(&client, HISTORY / 2).await?;
     let verdict = try_harmful(cluster).await?;
     ensure!(verdict["wins"] == false, "{verdict}");
     measured.say(

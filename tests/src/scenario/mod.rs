@@ -3,32 +3,35 @@
 //!
 //! One file each. A scenario returns what it measured, or an error that says which promise was broken.
 
-mod adopted;
-mod all_replaced;
+mod agent_killed;
+mod agent_upgrade;
+mod all_masters_replaced;
 mod around_failover;
-mod away_and_back;
 mod backup;
 mod bad_node;
-mod brief_cut;
-mod cut_leader;
+mod brief_partition;
+mod clock_skew;
+mod corrupt_master;
 mod disk_full;
 mod disk_hangs;
 mod disk_lost;
 mod driver_upgraded;
 mod elastic;
-mod ends_alone;
+mod exit_without_master;
 mod failing_replica;
-mod failing_soon;
 mod fatal_xid;
 mod fence;
-mod fence_alone;
+mod fence_without_agent;
 mod followers;
 mod frozen_leader;
+mod gpu_failure_forecast;
+mod gpu_sharing;
 mod hang;
-mod late_task;
+mod leader_partition;
 mod learning;
 mod long_outage;
-mod members;
+mod membership;
+mod node_partition;
 mod outage;
 mod pool;
 mod power_cut;
@@ -39,17 +42,14 @@ mod replay;
 mod restored_elsewhere;
 mod service;
 mod shared_day;
-mod sharing;
-mod slow_cured;
-mod slow_rank;
+mod speculative_copy;
 mod steps;
+mod straggler_detection;
+mod straggler_mitigation;
 mod throttled_gpu;
-mod torn;
-mod upgrade;
 mod vanished_gpu;
 mod wait_rule;
 mod workflow_killed;
-mod wrong_clock;
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -62,7 +62,7 @@ use berth_proto::v1;
 use crate::client::Client;
 use crate::cluster::{Cluster, LiveTask};
 use crate::ledger::Ledger;
-use crate::{figures, spec, wait};
+use crate::{spec, stats, wait};
 
 /// Within this time of the heal everything has its right final state, and an isolated copy has ended.
 pub const HEAL: Duration = Duration::from_secs(5);
@@ -117,7 +117,7 @@ pub struct Measured {
 
 impl Measured {
     fn time(&mut self, what: &str, time: Duration) {
-        self.say(what, figures::seconds(time));
+        self.say(what, stats::seconds(time));
     }
 
     fn say(&mut self, what: &str, value: impl ToString) {
@@ -160,25 +160,25 @@ macro_rules! scenarios {
 scenarios! {
     "short-jobs-around-failover": around_failover,
         "jobs end while the leader is killed: each ends well, once, and holds nothing";
-    "job-ends-without-master": ends_alone,
+    "job-ends-without-master": exit_without_master,
         "jobs end while no master runs: their ends are known as soon as there is one";
-    "agent-killed-under-task": adopted,
+    "agent-killed-under-task": agent_killed,
         "the agent is killed and restarted: the same process goes on, and an end in between is not lost";
-    "agent-away-and-back": away_and_back,
+    "agent-away-and-back": node_partition,
         "a node is cut off until it is lost: the job restarts elsewhere, the old copy ends on contact";
-    "node-away-briefly": brief_cut,
+    "node-away-briefly": brief_partition,
         "a node is cut off for 7 s under a gang that saves nothing: no step is lost; a dead one is not waited for much longer";
-    "agent-upgrade-restart": upgrade,
+    "agent-upgrade-restart": agent_upgrade,
         "the agent is stopped and started again: its task does not notice";
-    "torn-master": torn,
+    "torn-master": corrupt_master,
         "a master's files are torn or emptied: it does not vote, says what is wrong, and is replaced";
     "lost-node-fence": fence,
         "rule fence: the cut-off copy is gone before the new one starts";
-    "lost-node-fence-alone": fence_alone,
+    "lost-node-fence-alone": fence_without_agent,
         "rule fence without the agent's help: an end while it is frozen counts, and no copy outlives agent and keeper";
     "lost-node-wait": wait_rule,
         "rule wait: nothing restarts until the node returns or an operator fences it";
-    "leader-cut-off": cut_leader,
+    "leader-cut-off": leader_partition,
         "the leader is cut off from the other masters: they go on without it, and it follows when it is back";
     "leader-frozen": frozen_leader,
         "the leader is frozen and wakes up: it takes nothing back that happened meanwhile";
@@ -200,19 +200,19 @@ scenarios! {
         "the driver is upgraded under the only agent: its job is not charged, and runs once the driver is whole";
     "followers": followers,
         "reads and writes through every master: nobody misses its own write";
-    "members": members,
+    "members": membership,
         "masters are added, removed and replaced while jobs are submitted";
-    "all-masters-replaced": all_replaced,
+    "all-masters-replaced": all_masters_replaced,
         "every master is replaced while an agent stays as it is: it finds the new ones, also when it is started again";
     "fatal-xid": fatal_xid,
         "a GPU reports a fatal error under a gang: it goes on elsewhere within 3 s, and nothing is placed on that GPU";
-    "gpu-failing-soon": failing_soon,
+    "gpu-failing-soon": gpu_failure_forecast,
         "a GPU shows that it will fail: its job moves at its next checkpoint, before the GPU dies";
     "gpu-vanished": vanished_gpu,
         "a GPU disappears under a running job: it is noticed, and the job runs elsewhere";
-    "slow-rank": slow_rank,
+    "slow-rank": straggler_detection,
         "ranks of a training gang are slowed down in four ways: each is named within 10 steps, with the cause";
-    "slow-rank-cured": slow_cured,
+    "slow-rank-cured": straggler_mitigation,
         "a slow rank gets less of each batch, one with a bad link moves: most of the lost pace comes back";
     "hang": hang,
         "a training gang makes no more steps: found within 3 steps and 5 s, stacks in the logs, restarted";
@@ -226,7 +226,7 @@ scenarios! {
         "a gang saves on its node's own disk, and that machine dies with it: it goes on elsewhere from a copy";
     "pool": pool,
         "a pool without nodes: a gang gets those that it needs, once, they go when they idle, and jobs move together for that";
-    "late-task": late_task,
+    "late-task": speculative_copy,
         "the last task of a sweep gets nowhere on its node: a copy elsewhere has its result, and the original is stopped";
     "steps": steps,
         "programs that were started in a running job outlive the leader and the agents, and end when their caller is killed";
@@ -244,13 +244,13 @@ scenarios! {
         "jobs run under user limits and fair share: the replay of a backup is within 10 % of their completion times";
     "shared-day": shared_day,
         "a compressed day of five users with gangs: the replay of a backup is within 10 % of their completion times";
-    "sharing": sharing,
+    "sharing": gpu_sharing,
         "use is recorded; jobs that leave a GPU mostly idle share it; one that leaves it wholly idle is warned, then evicted";
     "service": service,
         "a service is updated, rolled back, scaled, evicted and loses its leader under streams: none is cut but on a dead node";
     "failing-replica": failing_replica,
         "one of three replicas fails every request: under 2 % of 1,000 requests fail, it is restarted, and the report has their tokens";
-    "wrong-clock": wrong_clock,
+    "wrong-clock": clock_skew,
         "masters' clocks are set wrong by an hour and a day, one and all: submissions go on, no limit and no back-off is touched";
 }
 

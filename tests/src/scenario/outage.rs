@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use super::{Ground, Measured, SOON, nothing_held, restored_elsewhere, service, wait_for};
 use crate::Client;
 use crate::cluster::{Cluster, Plan};
-use crate::dice::Dice;
 use crate::process::{self, Daemon};
+use crate::rng::Dice;
 use crate::streams::{self, Streams, is_whole};
 
 /// Numbers lines until the file `$2` exists, then prints more than any window holds. `$1.RANK` gets a copy.

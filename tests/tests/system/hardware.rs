@@ -126,7 +126,7 @@ async fn a_gpu_without_memory_of_its_own_has_the_hosts() {
 
 #[test]
 fn a_hardware_report_replays_as_itself_and_names_nothing_private() {
-    let programs = berth_tests::programs::Programs::find().unwrap();
+    let programs = berth_tests::binaries::Programs::find().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let library = berth_fake_nvml::library().unwrap();
     std::os::unix::fs::symlink(library, dir.path().join("libnvidia-ml.so.1")).unwrap();

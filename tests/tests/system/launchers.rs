@@ -1,6 +1,6 @@
 //! Launchers whose examples need nothing installed. Those of real frameworks are in `frameworks`.
 
-use berth_tests::launched::{self, Example};
+use berth_tests::examples::{self, Example};
 
 pub(crate) async fn run(name: &str) {
     let example = Example::named(name).unwrap();
@@ -17,7 +17,7 @@ async fn hadoop() {
 /// As a user writes one, without a new build of anything.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_a_user() {
-    let cluster = launched::cluster().await.unwrap();
+    let cluster = examples::cluster().await.unwrap();
     let write = |name: &str, text: &str| std::fs::write(cluster.dir().join(name), text).unwrap();
     write(
         "mailbox.toml",
@@ -61,7 +61,7 @@ command = "echo {cpus} && {command}"
 /// The second worker of `client` only serves its head, and `files` never exits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn roles_start_in_order_under_their_own_launchers() {
-    let cluster = launched::cluster().await.unwrap();
+    let cluster = examples::cluster().await.unwrap();
     let launcher = r#"
 about = "A head that waits for one worker"
 first = "sleep infinity"

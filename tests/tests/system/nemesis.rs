@@ -3,10 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
-use berth_tests::power::{self, Cuts};
+use berth_tests::kill_rounds::{self, Rounds};
+use berth_tests::power_cuts::{self, Cuts};
 use berth_tests::process::Daemon;
-use berth_tests::rounds::{self, Rounds};
-use berth_tests::{kills, procfs, wait};
+use berth_tests::{procfs, recovery, wait};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// How long anything may take before a test fails.
@@ -21,7 +21,7 @@ async fn no_acknowledged_job_is_lost_and_none_counts_twice() {
         dir: None,
     };
     let mut killed = Vec::new();
-    let verdict = rounds::run(&rounds, &mut |round| killed.push(round.killed.clone()))
+    let verdict = kill_rounds::run(&rounds, &mut |round| killed.push(round.killed.clone()))
         .await
         .unwrap();
     assert!(verdict.holds(), "{verdict:?} after {killed:?}");
@@ -39,7 +39,7 @@ async fn power_cuts_lose_no_acknowledged_job() {
             seed: 1,
             dir: None,
         };
-        let verdict = power::run(&cuts, &mut |_| ()).await.unwrap();
+        let verdict = power_cuts::run(&cuts, &mut |_| ()).await.unwrap();
         assert_eq!((verdict.cuts, &verdict.lost[..]), (3, &[][..]));
         assert!(verdict.acknowledged > 20, "hardly any load: {verdict:?}");
     }
@@ -49,14 +49,14 @@ async fn power_cuts_lose_no_acknowledged_job() {
 async fn writes_go_on_after_the_leader_is_killed_twice() {
     let mut told = 0;
     let mut tell = |done, of, _| told = done * 10 + of;
-    let times = kills::leaders(None, 2, &mut tell).await.unwrap();
+    let times = recovery::leaders(None, 2, &mut tell).await.unwrap();
     assert_eq!((times.next_write.spread().count, told), (2, 22));
     assert_eq!(times.patient.spread().count, 4, "two survivors, twice");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gang_runs_elsewhere_after_its_node_is_killed() {
-    let times = kills::nodes(None, 1, &mut |_, _, _| ()).await.unwrap();
+    let times = recovery::nodes(None, 1, &mut |_, _, _| ()).await.unwrap();
     assert_eq!(times.detected.spread().count, 1);
     // Not a measurement: a node counts as lost only after its silence, and a gang moves only after that.
     assert!(times.restarted.spread().max_ms > times.detected.spread().max_ms);
@@ -64,7 +64,7 @@ async fn a_gang_runs_elsewhere_after_its_node_is_killed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gang_runs_again_after_a_task_of_it_is_killed() {
-    let times = kills::tasks(None, 2, &mut |_, _, _| ()).await.unwrap();
+    let times = recovery::tasks(None, 2, &mut |_, _, _| ()).await.unwrap();
     assert_eq!(times.spread().count, 2);
 }
 

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::{Cluster, Plan, launched};
+use berth_tests::{Cluster, Plan, examples};
 
 async fn passes(module: &str) {
-    let python = launched::environment("notebook")
+    let python = examples::environment("notebook")
         .unwrap()
         .join("bin/python");
     let plan = Plan {

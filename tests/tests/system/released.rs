@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use berth_tests::launched::environment;
-use berth_tests::programs::Programs;
+use berth_tests::binaries::Programs;
+use berth_tests::examples::environment;
 use berth_tests::scratch::Scratch;
 
 pub(crate) const RELEASES: [&str; 3] = ["539a154", "9fb97b12", "499c9899"];

@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use berth_fake_host::clock::Dial;
+use berth_tests::binaries::Programs;
 use berth_tests::ports::Ports;
 use berth_tests::process::Daemon;
-use berth_tests::programs::Programs;
 use berth_tests::scenario::SOON;
 use berth_tests::wait;
 

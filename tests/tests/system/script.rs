@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::programs::Programs;
+use berth_tests::binaries::Programs;
 
 /// Berth's binaries come first. The stand-in for NVML is in `deps`.
 pub(crate) fn search_path() -> String {

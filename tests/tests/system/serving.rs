@@ -6,12 +6,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use berth_tests::cluster::{Cluster, Output};
-use berth_tests::{launched, streams, wait};
+use berth_tests::{examples, streams, wait};
 use serde_json::Value;
 
 async fn play(cluster: &Cluster) -> anyhow::Result<()> {
     let (environment, (_gateway, address)) = (
-        launched::environment("serving")?,
+        examples::environment("serving")?,
         streams::gateway(cluster).await?,
     );
     let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/serving");
@@ -126,7 +126,7 @@ async fn computed_tokens(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tuned_model_answers_its_first_request_from_zero_replicas() {
-    let mut cluster = launched::cluster().await.unwrap();
+    let mut cluster = examples::cluster().await.unwrap();
     let played = play(&cluster).await;
     cluster.explain(played).unwrap();
 }

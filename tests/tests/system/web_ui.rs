@@ -1,11 +1,11 @@
 //! The web UI in Chromium. The tests are in `ui/web/tests`.
 
-use berth_tests::launched;
+use berth_tests::examples;
 
 use crate::script::{command, passes, search_path};
 
 fn node_test(file: &str) {
-    let sign_in = launched::environment("sign-in").unwrap().join("bin");
+    let sign_in = examples::environment("sign-in").unwrap().join("bin");
     passes(
         command("node", "../ui/web")
             .env("PATH", format!("{}:{}", sign_in.display(), search_path()))

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use toml::{Table, Value};
 
-use crate::house::PURE;
+use crate::layering::PURE;
 
 /// The bans that every PURE crate carries.
 const PURE_CLIPPY: &str = include_str!("../pure-clippy.toml");

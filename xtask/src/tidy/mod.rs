@@ -4,16 +4,16 @@
 
 mod links;
 mod manifests;
-mod programs;
 mod records;
 mod sources;
+mod test_targets;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::Context;
 
-use crate::house::root;
+use crate::layering::root;
 
 /// A larger file does not belong into a source repository.
 const MAX_FILE_BYTES: u64 = 1_000_000;
@@ -36,7 +36,7 @@ pub(crate) fn check() -> anyhow::Result<Vec<String>> {
         check_file(&root, file, &mut faults)?;
     }
     faults.extend(manifests::check(&root, &files)?);
-    faults.extend(programs::check(&root, &files)?);
+    faults.extend(test_targets::check(&root, &files)?);
     faults.extend(records::check(&root, &files)?);
     faults.sort();
     Ok(faults)

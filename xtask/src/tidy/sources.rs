@@ -6,7 +6,7 @@ use proc_macro2::{TokenStream, TokenTree};
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
 
-use crate::house::PURE;
+use crate::layering::PURE;
 
 /// A longer file holds more than one concept.
 const MAX_FILE_LINES: usize = 800;

@@ -12,7 +12,7 @@ use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::show::time::rfc3339;
-use crate::show::{other, story};
+use crate::show::{cluster, job_events};
 
 /// `berth events`.
 pub(crate) async fn show(context: &Context, args: &Events) -> Outcome {
@@ -84,7 +84,7 @@ async fn pages(
 /// Masters keep the newest events only; what came before is told from the job's record.
 async fn forgotten(client: &Client, printer: &mut Printer<'_>, job: JobId) -> Result<(), Failure> {
     if let Some(oldest_ms) = kept_since_ms(client).await? {
-        for event in story::before(&client.job(job).await?, oldest_ms) {
+        for event in job_events::before(&client.job(job).await?, oldest_ms) {
             printer.print(client, &event).await?;
         }
     }
@@ -104,7 +104,7 @@ impl Printer<'_> {
         }
         self.context
             .screen
-            .print_item(&other::event(event, &self.names))
+            .print_item(&cluster::event(event, &self.names))
     }
 }
 

@@ -10,7 +10,7 @@ use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::local::cluster::{forget_master, start_joining_master};
-use crate::show::other;
+use crate::show::cluster;
 
 /// How long the old master may stay a member while the new one votes.
 const HAND_OVER_WITHIN: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ pub(crate) async fn run(context: &Context, args: Masters) -> Outcome {
             let masters = client.masters().await?;
             context
                 .screen
-                .print(&other::masters(&context.screen, &masters))?;
+                .print(&cluster::masters(&context.screen, &masters))?;
         }
         Some(MastersAction::Add { id, address, at }) => {
             let address = address.or(at).unwrap_or_default();

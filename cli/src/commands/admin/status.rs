@@ -4,12 +4,12 @@ use crate::args::Report;
 use crate::console::note;
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::show::{ledger, other, team};
+use crate::show::{cluster, ledger, team};
 
 pub(crate) async fn status(context: &Context) -> Outcome {
     let client = context.client()?;
     let (status, policy) = (client.status().await?, client.policy().await?);
-    let view = other::status(&context.screen, &status, &policy);
+    let view = cluster::status(&context.screen, &status, &policy);
     context.screen.print(&view)?;
     Ok(0)
 }

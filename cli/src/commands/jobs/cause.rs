@@ -1,7 +1,7 @@
 //! The cause of a failure, for people.
 
 use berth_client::Client;
-use berth_client::cause::{self, Cause};
+use berth_client::root_cause::{self, Cause};
 use berth_job::summary::{label, node_name};
 use berth_types::{Epoch, JobView};
 
@@ -9,9 +9,9 @@ use crate::console::{note, printable};
 
 /// Which worker failed first in the newest attempt that has ended, and its last lines; empty if none did.
 pub(super) async fn text(client: &Client, job: &JobView) -> String {
-    let epoch = cause::failed_attempt(job, None).map(|(epoch, _)| epoch);
+    let epoch = root_cause::failed_attempt(job, None).map(|(epoch, _)| epoch);
     let epoch = epoch.or(job.past.last().map(|past| past.epoch));
-    let found = cause::of(client, job, epoch).await;
+    let found = root_cause::of(client, job, epoch).await;
     found
         .map(|cause| format!("\n{}\n", told(job, &cause)))
         .unwrap_or_default()
@@ -20,10 +20,10 @@ pub(super) async fn text(client: &Client, job: &JobView) -> String {
 /// Says it on standard error behind the output of the worker `shown`, unless that is the one.
 pub(super) async fn tell(client: &Client, job: &JobView, epoch: Option<Epoch>, shown: Option<u32>) {
     let is_alone = |(epoch, _)| berth_client::workers::with_output(job, epoch) == 1;
-    if shown.is_some() && cause::failed_attempt(job, epoch).is_none_or(is_alone) {
+    if shown.is_some() && root_cause::failed_attempt(job, epoch).is_none_or(is_alone) {
         return;
     }
-    if let Some(cause) = cause::of(client, job, epoch)
+    if let Some(cause) = root_cause::of(client, job, epoch)
         .await
         .filter(|cause| Some(cause.rank) != shown)
     {

@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
 use crate::show::job::detail;
 use crate::show::time::now_ms;
-use crate::show::{Format, View, curves, job, ledger, other, workflow};
+use crate::show::{Format, View, cluster, job, ledger, metrics, workflow};
 
 /// Most jobs in a list, unless something is said.
 const DEFAULT_LIMIT: u32 = 100;
@@ -61,7 +61,7 @@ pub(crate) async fn list(context: &Context, args: &Jobs) -> Outcome {
         if for_people && !args.watch {
             tell_what_is_left_out(&client, &filter, teams, jobs.len(), next).await?;
         }
-        if for_people && !args.watch && curves::has_more(&context.screen, &jobs) {
+        if for_people && !args.watch && metrics::has_more(&context.screen, &jobs) {
             note("there are more metrics: add -o wide");
         }
         if !args.watch {
@@ -292,7 +292,7 @@ pub(crate) async fn why(context: &Context, id: &str, placed: bool) -> Outcome {
     let client = context.client()?;
     let job = find(&client, id).await?;
     let view = if placed {
-        other::placed(&job).ok_or_else(|| {
+        cluster::placed(&job).ok_or_else(|| {
             Failure::local(
                 format!(
                     "job {} is {} and holds no node",
@@ -303,7 +303,7 @@ pub(crate) async fn why(context: &Context, id: &str, placed: bool) -> Outcome {
             )
         })?
     } else {
-        other::why(&client.why(job.id).await?)
+        cluster::why(&client.why(job.id).await?)
     };
     print_with_cause(context, &client, view, Some(&job).filter(|_| !placed)).await
 }

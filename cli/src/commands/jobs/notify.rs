@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use berth_client::Client;
 use berth_job::json::notify_value;
-use berth_job::moment::rfc3339;
+use berth_job::timestamp::rfc3339;
 use berth_proto::v1::Subscription;
-use berth_types::messages::{Notify, Occasion, origin_of};
+use berth_types::notifications::{Notify, Occasion, origin_of};
 use berth_types::units::exact_duration;
 use serde_json::json;
 

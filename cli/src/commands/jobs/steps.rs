@@ -21,8 +21,8 @@ use crate::console::write_output;
 use crate::console::{note, note_in_raw_mode};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome, exit};
+use crate::step::enclosing::Holds;
 use crate::step::guard::{Guard, Guarded};
-use crate::step::holds::Holds;
 use crate::step::ranks::{Share, Step, exit_code};
 use crate::step::{forward as ports, outage, terminal};
 

@@ -11,7 +11,7 @@ use berth_client::node_names::resolve_in_job;
 use berth_client::{Client, Error};
 use berth_job::json::full;
 use berth_job::summary::{outcome_text, was_needless};
-use berth_proto::run as told;
+use berth_proto::env_vars as told;
 use berth_proto::step::INPUT_ID;
 use berth_types::origin::USUAL_UMASK;
 use berth_types::{After, ErrorKind, JobId, JobSpec, JobView, Origin, Workflow, WorkflowJob};

@@ -1,8 +1,8 @@
 //! What became of jobs: `wait` and `metrics`.
 
 use berth_client::Client;
-use berth_client::ends::Ends;
 use berth_client::fetch::{Options, fetch};
+use berth_client::finished_elements::Ends;
 use berth_client::follow::{Whose, to_the_end};
 use berth_client::lookup::{find, is_hidden};
 use berth_job::summary::{label, state_word};
@@ -14,7 +14,7 @@ use crate::commands::services;
 use crate::console::{note, printable};
 use crate::context::Context;
 use crate::failure::Outcome;
-use crate::show::{Format, View, curves};
+use crate::show::{Format, View, metrics};
 
 /// `berth wait`.
 pub(crate) async fn run(context: &Context, args: &Wait) -> Outcome {
@@ -89,7 +89,7 @@ pub(crate) async fn metrics(context: &Context, id: &str) -> Outcome {
     let all = client.curves(job.id).await?;
     context
         .screen
-        .print(&curves::table(&context.screen, &all))?;
+        .print(&metrics::table(&context.screen, &all))?;
     if all.figures.is_empty() && context.screen.for_people() {
         note(&match (is_hidden(&job), &job.array) {
             (true, _) => "only the job's owner and admins can see its metrics".to_owned(),

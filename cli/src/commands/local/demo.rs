@@ -9,8 +9,8 @@ use crate::failure::{Failure, Outcome};
 use crate::local::cluster::{self, Plan};
 use crate::local::daemons::{AgentSettings, MasterSettings};
 use crate::local::layout;
-use crate::made_up;
 use crate::process::asked_to_end;
+use crate::simulated;
 
 const READY_WITHIN: Duration = Duration::from_secs(30);
 
@@ -61,7 +61,7 @@ pub(crate) async fn run(context: &Context, args: &Demo) -> Outcome {
         ));
         let jobs = args.jobs.unwrap_or(2 * args.nodes);
         tokio::select! {
-            failure = made_up::run(own.address()?, args.nodes, jobs) => Err(failure),
+            failure = simulated::run(own.address()?, args.nodes, jobs) => Err(failure),
             outcome = berth_ui::run(&own, &ui) => outcome,
         }
     };

@@ -8,10 +8,10 @@ use jsonc_parser::errors::ParseErrorKind;
 use jsonc_parser::{CollectOptions, ParseOptions, ast, parse_to_ast};
 use serde_json::Value;
 
+use super::error::{MAX_NESTING, Refusal};
 use super::lines::Lines;
-use super::refusal::{MAX_NESTING, Refusal};
 use super::yaml;
-use crate::jobfile::written::{Entry, What, Written};
+use crate::jobfile::syntax_tree::{Entry, What, Written};
 
 const LANGUAGE: &str = "JSON";
 /// What goes beyond this is read as YAML, whose rules for it differ from those of JSON5.

@@ -251,7 +251,7 @@ fn dates_of_both_languages_are_times() {
     ] {
         let begin_ms = read_text(text, format).unwrap().starts.begin_ms;
         assert_eq!(
-            crate::moment::rfc3339(begin_ms),
+            crate::timestamp::rfc3339(begin_ms),
             "2026-12-24T18:00:00.000Z",
             "{text}"
         );

@@ -6,9 +6,9 @@ use serde_json::{Number, Value, json};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Error};
 
+use super::error::{MAX_NESTING, Refusal};
 use super::lines::Lines;
-use super::refusal::{MAX_NESTING, Refusal};
-use crate::jobfile::written::{Entry, TOML_DATE, What, Written};
+use crate::jobfile::syntax_tree::{Entry, TOML_DATE, What, Written};
 
 /// The parser's message shows the line at fault, which a program may have made as long as the file.
 const MAX_MESSAGE_BYTES: usize = 2_000;

@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::error::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING, Refusal};
 use super::lenient;
-use super::refusal::{MAX_ALIASED_BYTES, MAX_ALIASED_VALUES, MAX_NESTING, Refusal};
-use crate::jobfile::written::{Entry, What, Written};
+use crate::jobfile::syntax_tree::{Entry, What, Written};
 use crate::yaml::literal;
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, StructureStyle, Tag};
 

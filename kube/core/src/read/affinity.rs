@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::api::{self, Labels};
 use super::node::HOSTNAME;
-use super::rules::Terms;
+use super::node_constraints::Terms;
 
 /// What a term looks at in a pod.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::affinity::{Affinity, Looks, Term};
 use super::api;
 use super::node::HOSTNAME;
-use super::rules::Terms;
+use super::node_constraints::Terms;
 
 /// Resources by name; CPUs in thousandths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

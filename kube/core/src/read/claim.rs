@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::api;
 use super::cel::Filter;
 use super::node::DeviceId;
-use super::rules::Terms;
+use super::node_constraints::Terms;
 use crate::Settings;
 
 /// Bounds the search through the alternatives of one claim.

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::amounts::{Amounts, quantity};
 use super::api::{self, Labels};
 use super::cel::{Facts, Scalar};
-use super::rules::Taint;
+use super::node_constraints::Taint;
 use crate::Settings;
 
 pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";

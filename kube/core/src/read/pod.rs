@@ -12,7 +12,7 @@ use super::amounts::{Amounts, Load};
 use super::claim::own_name;
 use super::hints::{ACCOUNTING, Hints, Together};
 use super::node::WITHIN;
-use super::rules::Rules;
+use super::node_constraints::Rules;
 use super::workload::{GangId, Member, result_source};
 use super::{Kind, Name, api, time_ms};
 use crate::Settings;

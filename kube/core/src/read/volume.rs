@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::amounts::Amounts;
-use super::rules::Terms;
+use super::node_constraints::Terms;
 use super::{Name, api};
 
 /// Tells a provisioner where a volume is needed. It removes this if it cannot make one there.

@@ -9,7 +9,7 @@ use berth_state::{Command, Job, State, query};
 use berth_types::{ApiError, JobId, Outcome, QueueChange};
 use serde_json::{Value, json};
 
-use crate::lab::{asks, with};
+use crate::fixture::{asks, with};
 
 #[allow(dead_code, reason = "shared with the planner's tests")]
 #[path = "../../../../scheduler/planner/tests/planner/lab.rs"]

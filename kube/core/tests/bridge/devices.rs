@@ -3,7 +3,7 @@
 use berth_pods::{Decision, Kind, Verb};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, job, reported, told, verbs, with};
+use crate::fixture::{Lab, asks, job, reported, told, verbs, with};
 
 fn cel(expression: &str) -> Value {
     json!({ "selectors": [{ "cel": { "expression": expression } }] })

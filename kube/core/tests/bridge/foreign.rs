@@ -4,11 +4,11 @@ use berth_planner::WhyParts;
 use berth_planner::policy::{Proposal, Rest};
 use berth_pods::Kind;
 use berth_state::query;
-use berth_types::rules::RELEASE_0_5;
+use berth_types::job_rules::RELEASE_0_5;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, GPU, requesting};
-use crate::lab::{Lab, reported, with};
+use crate::fixture::{Lab, reported, with};
 
 fn foreign(requests: Value) -> Value {
     with(

@@ -4,7 +4,7 @@ use berth_pods::Kind;
 use berth_types::pods::{PodJob, StopKind};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, job, told, with};
+use crate::fixture::{Lab, asks, job, told, with};
 
 fn sizes(lab: &mut Lab) -> Vec<u32> {
     lab.decide()

@@ -4,7 +4,7 @@ use berth_pods::{Bridge, Kind, Settings};
 use berth_types::pods::StopKind;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, events, told};
+use crate::fixture::{Lab, events, told};
 
 fn labelled(labels: Value) -> Value {
     json!({ "metadata": { "labels": labels } })

@@ -1,18 +1,18 @@
 //! A bridge against objects as the API server sends them. The chaos world has it with real masters and with faults.
 
+mod binding;
 mod cluster;
 mod devices;
+mod fixture;
 mod foreign;
 mod gangs;
 mod hints;
-mod lab;
 mod min_resources;
 mod nodes;
 mod outcomes;
-mod places;
 mod rendezvous;
 mod replicas;
-mod sharing;
+mod shared_claims;
 mod slices;
 mod spark;
 mod topology;

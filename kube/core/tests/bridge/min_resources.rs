@@ -5,7 +5,7 @@ use berth_types::{JobId, Outcome};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, GPU, requesting};
-use crate::lab::with;
+use crate::fixture::with;
 
 fn member(group: &str, requests: Value) -> Value {
     with(

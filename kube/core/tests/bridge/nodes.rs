@@ -4,7 +4,7 @@ use berth_pods::Kind;
 use berth_types::pods::Kubelet;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, reported, told, with};
+use crate::fixture::{Lab, asks, reported, told, with};
 
 fn kubelet(lab: &mut Lab) -> Kubelet {
     reported(&lab.decide()).clone()

@@ -8,7 +8,7 @@ use berth_types::{JobId, JobState};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, GPU, requesting};
-use crate::lab::with;
+use crate::fixture::with;
 
 const FIRST: JobId = JobId(1);
 

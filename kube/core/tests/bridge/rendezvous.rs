@@ -3,7 +3,7 @@
 use berth_pods::Kind;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, with};
+use crate::fixture::{Lab, asks, with};
 
 fn is_gang(container: &Value) -> bool {
     let mut lab = Lab::new();

@@ -4,7 +4,7 @@ use berth_pods::{Kind, Verb};
 use berth_types::pods::PodNode;
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, events, job, reported, told, verbs, with};
+use crate::fixture::{Lab, asks, events, job, reported, told, verbs, with};
 
 const GPU: &str = "nvidia.com/gpu";
 const NAMES: [&str; 2] = [GPU, "nvidia.com/gpu.shared"];

@@ -5,7 +5,7 @@ use berth_types::pods::PodStep;
 use berth_types::{ApiError, Fault};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, verbs, with};
+use crate::fixture::{Lab, asks, verbs, with};
 
 const GPUS: &str = "executor.resource.gpu.amount=2 executor.resource.gpu.vendor=nvidia.com";
 

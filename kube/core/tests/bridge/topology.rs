@@ -7,7 +7,7 @@ use berth_types::pods::{Kubelet, PodNode, StopKind};
 use berth_types::{JobSpec, Within};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, asks, job, told, verbs, with};
+use crate::fixture::{Lab, asks, job, told, verbs, with};
 
 const CLIQUE: &str = "nvidia.com/gpu.clique";
 const PODSET: &str = "kueue.x-k8s.io/podset-required-topology";

@@ -3,7 +3,7 @@
 use berth_pods::{Kind, Outcome, Verb};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, told, verbs, with};
+use crate::fixture::{Lab, told, verbs, with};
 
 const SELECTED: &str = "volume.kubernetes.io/selected-node";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";

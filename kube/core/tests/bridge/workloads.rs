@@ -4,7 +4,7 @@ use berth_pods::{Decision, Kind, Verb};
 use berth_types::pods::{PodJob, PodReport, PodStep, StopKind};
 use serde_json::{Value, json};
 
-use crate::lab::{Lab, verbs, with};
+use crate::fixture::{Lab, verbs, with};
 
 fn lab() -> Lab {
     let mut lab = Lab::new();
@@ -288,7 +288,7 @@ fn a_gang_asks_for_another_node_before_its_replacement_exists() {
     let pods = spec.pods.as_ref().unwrap();
     assert!(pods.completes_gang && pods.never_preempts && pods.members[0].is_vacant);
     assert_eq!(report(decision).tasks, []);
-    lab.work.jobs.push(crate::lab::job(2, &spec, false));
+    lab.work.jobs.push(crate::fixture::job(2, &spec, false));
     let waiting = report(lab.decide());
     assert_eq!((&*waiting.tasks[0].uid, waiting.stops.len()), ("b", 0));
     lab.pod("c", member());

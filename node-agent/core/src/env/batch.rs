@@ -1,7 +1,7 @@
 //! What the script of a batch job is told, as by `slurmd`. The job's other workers have the same, for its steps to start from.
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::allotment::{self, Component, are_made_up};
+use berth_types::slurm_env::{self, Component, are_made_up};
 
 use super::LocalEnv;
 
@@ -23,7 +23,7 @@ pub(super) fn variables(launch: &LaunchTask, local: &LocalEnv, set: &mut impl Fn
         .iter()
         .flat_map(|seats| std::iter::repeat_n(host(seats.node_rank), seats.tasks as usize));
     let components = Component::all(&batch.spec, &batch.sizes, by_rank);
-    for (name, value) in allotment::variables(launch.key.job, &batch.spec, &components) {
+    for (name, value) in slurm_env::variables(launch.key.job, &batch.spec, &components) {
         // The job's record has only the names of an export list. The parcel has its values, too.
         if name != "SLURM_EXPORT_ENV" || !local.base.contains_key(&name) {
             set(&name, value);

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::allotment::{self, CLUSTER_NAME, Component};
+use berth_types::slurm_env::{self, CLUSTER_NAME, Component};
 use berth_types::{HeldFor, StepExit, hostlist};
 
 /// Slurm's end of a job without a time limit.
@@ -50,7 +50,7 @@ fn of_batch(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
         .rfind(|component| component.first_rank <= launch.key.rank.0)?;
     let extra = batch.options.iter().find(|option| option.name == "extra");
     let mut all = vec![
-        ("ACCOUNT", allotment::account(spec).to_owned()),
+        ("ACCOUNT", slurm_env::account(spec).to_owned()),
         ("QOS", spec.booked(|booking| &booking.qos).to_owned()),
         (
             "COMMENT",
@@ -67,7 +67,7 @@ fn of_batch(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
         ("CONSTRAINTS", component.layout.features.join("|")),
         (
             "CPUS_PER_NODE",
-            allotment::runs(component.hosts.iter().map(|_| component.share.cpus)),
+            slurm_env::runs(component.hosts.iter().map(|_| component.share.cpus)),
         ),
         (
             "OVERSUBSCRIBE",
@@ -84,7 +84,7 @@ fn of_batch(launch: &LaunchTask) -> Option<Vec<(&'static str, String)>> {
         .as_ref()
         .filter(|_| batch.held_for == HeldFor::Script)
     {
-        let names = berth_types::pattern::Placeholders {
+        let names = berth_types::output_pattern::Placeholders {
             rank: 0,
             node_rank: 0,
             node: launch.node_names.first()?,

@@ -4,18 +4,18 @@
 //! submitter's but what the job file names, or what `sbatch` has taken along.
 
 mod batch;
-mod cast;
 pub(crate) mod hooks;
+mod rank_layout;
 mod slurm;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_agent_protocol::LaunchTask;
 use berth_types::GpuBinding;
-use berth_types::pattern::{NO_INDEX, Placeholders};
+use berth_types::output_pattern::{NO_INDEX, Placeholders};
 
 use crate::hooks::HookRun;
-use cast::Cast;
+use rank_layout::Cast;
 
 /// Linux starts no program with a longer variable, its name included (`MAX_ARG_STRLEN` is 128 KiB). Thousands of nodes with
 /// names that cannot be folded make one.

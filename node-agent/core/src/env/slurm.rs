@@ -1,9 +1,9 @@
 //! Slurm's variables, by which frameworks find out where they are. All of them or none: half a set leads some astray.
 
 use berth_agent_protocol::LaunchTask;
-use berth_types::allotment::{CLUSTER_NAME, runs};
+use berth_types::slurm_env::{CLUSTER_NAME, runs};
 
-use super::cast::Cast;
+use super::rank_layout::Cast;
 use super::{LocalEnv, MAX_VARIABLE_BYTES, cpus, open_gpus, seen_gpus};
 
 /// What a task under `srun` finds.

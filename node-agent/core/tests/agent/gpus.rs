@@ -1,6 +1,6 @@
 //! When a GPU that is read from a driver is handed out, and who must leave it.
 
-use crate::bench::{Bench, events, exit, key, launch};
+use crate::harness::{Bench, events, exit, key, launch};
 use berth_agent_core::gpus::{Availability, FREE_TOLERANCE_BYTES, PATIENCE_MS, Tenants, judge};
 use berth_agent_core::{Effect, GpuFact, GpuProcessFact, Input};
 use berth_agent_protocol::{LaunchTask, TaskEvent};

@@ -1,6 +1,6 @@
 //! Prologs, epilogs, health checks, and what the leader hears of them.
 
-use crate::bench::{Bench, events, exit, key, launch, spawned, states};
+use crate::harness::{Bench, events, exit, key, launch, spawned, states};
 use berth_agent_core::{AgentConfig, Effect, HookRun, Hooks, Input, KeptPhase, KeptTask, TaskMemo};
 use berth_agent_protocol::{TaskEvent, Tombstone};
 use berth_types::{

@@ -4,7 +4,7 @@ use berth_agent_core::{Effect, Input, StopSignal};
 use berth_agent_protocol::LaunchTask;
 use berth_types::LostNodeRule;
 
-use crate::bench::{Bench, key, launch};
+use crate::harness::{Bench, key, launch};
 
 fn fence_task() -> LaunchTask {
     LaunchTask {

@@ -1,6 +1,6 @@
 //! When tasks are told to save, and what their last checkpoint holds up.
 
-use crate::bench::{Bench, exit, key, states};
+use crate::harness::{Bench, exit, key, states};
 use berth_agent_core::{Effect, Input, ReportedCheckpoint, TaskMessage};
 use berth_agent_protocol::{CheckpointInterval, Notice, TaskEvent, Tombstone};
 use berth_types::{CheckpointFile, CheckpointRecord, Epoch, JobId, TaskInventory};
@@ -157,9 +157,9 @@ fn a_script_is_told_once_why_it_is_stopped() {
 #[test]
 fn the_signal_before_the_time_limit_stays_pending_until_it_is_handled() {
     let (mut bench, key) = (Bench::connected(), key(1, 2, 0));
-    let mut launch = crate::bench::launch(key);
+    let mut launch = crate::harness::launch(key);
     launch.time_limit_ms = 60_000;
-    launch.rules.signal = Some(berth_types::rules::LimitSignal {
+    launch.rules.signal = Some(berth_types::job_rules::LimitSignal {
         signal: 10,
         before_ms: 48_500,
     });

@@ -1,6 +1,6 @@
 //! What the core does, fact by fact.
 
-use crate::bench::{Bench, exit, key, launch, spawned};
+use crate::harness::{Bench, exit, key, launch, spawned};
 use berth_agent_core::{
     AgentConfig, AgentCore, Effect, Fence, Input, KnownMasters, PrepareFault, Refusal,
     ReportedCheckpoint, StopSignal, TaskMessage,
@@ -47,7 +47,7 @@ fn a_task_goes_from_launch_to_forgotten() {
     );
     let effects = bench.step(spawned(key(1, 1, 0)));
     assert!(matches!(
-        crate::bench::states(&effects)[..],
+        crate::harness::states(&effects)[..],
         [(_, TaskInventory::Running { since_ms: 7 })]
     ));
     // Repeats change nothing.
@@ -59,7 +59,7 @@ fn a_task_goes_from_launch_to_forgotten() {
     );
     let effects = bench.step(exit(key(1, 1, 0), 3));
     assert!(
-        matches!(&crate::bench::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.code == 3)
+        matches!(&crate::harness::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.code == 3)
     );
     assert_eq!(bench.again(|d| d.launch.push(launch(key(1, 1, 0)))), []);
     let effects = bench.again(|d| d.forget.push(key(1, 1, 0)));
@@ -147,7 +147,7 @@ fn a_tombstone_stops_and_blocks() {
     );
     let effects = bench.step(exit(key(1, 2, 0), 137));
     assert!(
-        matches!(&crate::bench::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.reason == "stopped by the scheduler")
+        matches!(&crate::harness::states(&effects)[..], [(_, TaskInventory::Ended(e))] if e.reason == "stopped by the scheduler")
     );
     for dead in [key(1, 2, 1), key(1, 1, 0)] {
         assert_eq!(bench.again(|d| d.launch.push(launch(dead))), []);
@@ -330,7 +330,7 @@ fn an_end_before_the_lease_was_over_is_the_tasks_own() {
         };
         let key = key(1, 1, rank);
         let effects = bench.step(Input::TaskExited { key, exit });
-        match &crate::bench::states(&effects)[..] {
+        match &crate::harness::states(&effects)[..] {
             [(_, TaskInventory::Ended(exit))] => exit.node_fault,
             other => panic!("{other:?}"),
         }
@@ -357,7 +357,7 @@ fn progress_is_coalesced_and_never_lost_at_the_end() {
         assert_eq!(bench.step(progress), []);
     }
     let steps = |effects: &[Effect]| -> Vec<u64> {
-        crate::bench::events(effects)
+        crate::harness::events(effects)
             .filter_map(|event| match event {
                 TaskEvent::Progress { progress, .. } => Some(progress.step),
                 _ => None,
@@ -376,7 +376,7 @@ fn progress_is_coalesced_and_never_lost_at_the_end() {
     let effects = bench.step(exit(key(1, 1, 0), 0));
     assert_eq!(steps(&effects), [11]);
     assert!(matches!(
-        crate::bench::events(&effects).last(),
+        crate::harness::events(&effects).last(),
         Some(TaskEvent::State(..))
     ));
 }
@@ -564,7 +564,7 @@ fn a_checkpoint_counts_when_all_shards_verify_and_the_log_has_it() {
         result: Ok(record()),
     });
     assert!(matches!(
-        crate::bench::events(&effects).next(),
+        crate::harness::events(&effects).next(),
         Some(TaskEvent::CheckpointVerified { .. })
     ));
     // Until the log has it, a new leader hears of it too.
@@ -663,5 +663,7 @@ fn a_full_inventory_does_not_swallow_a_readiness_result() {
         d.check_orders.push(order);
         d.stop.push(stop(1, 4));
     });
-    assert!(crate::bench::events(&effects).any(|event| matches!(event, TaskEvent::Readiness(..))));
+    assert!(
+        crate::harness::events(&effects).any(|event| matches!(event, TaskEvent::Readiness(..)))
+    );
 }

@@ -6,7 +6,7 @@ use berth_agent_core::{AgentConfig, Effect, Hooks, Input};
 use berth_agent_protocol::{StandbyOrder, TaskEvent};
 use berth_types::{JobId, TaskKey};
 
-use crate::bench::{Bench, events, key, launch};
+use crate::harness::{Bench, events, key, launch};
 
 const MIB: u64 = 1 << 20;
 

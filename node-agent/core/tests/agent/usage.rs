@@ -6,8 +6,8 @@ use berth_agent_core::{GpuFact, GpuProcessFact};
 use berth_agent_protocol::TaskEvent;
 use berth_types::{GpuDigest, UsageReport};
 
-use crate::bench::{Bench, events, key};
 use crate::gpus::{gpu, on_gpu, process, seen, two_free};
+use crate::harness::{Bench, events, key};
 
 const GIB: u64 = 1 << 30;
 

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use super::Copies;
-use super::part::Part;
+use super::partial::Part;
 use crate::checkpoint::files::Fault;
 
 /// How long dialling may take.

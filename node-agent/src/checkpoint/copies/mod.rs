@@ -9,8 +9,8 @@
 //! Connections have a thread and a runtime of their own: encrypting a checkpoint must not delay a heartbeat.
 
 mod fetch;
-mod pace;
-mod part;
+mod partial;
+mod rate_limit;
 pub(crate) mod serve;
 mod store;
 #[cfg(test)]
@@ -30,17 +30,17 @@ use berth_types::{Account, CheckpointKey, CheckpointRecord, CopyOrder, CopyStore
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 
-use crate::acting::acting;
 use crate::attach::legacy_input;
 use crate::cache::Items;
 use crate::checkpoint::files;
 use crate::config::{CopyKeys, dialled};
 use crate::daemon::event::{Event, EventSender};
+use crate::impersonate::acting;
 use crate::layout::Layout;
 use crate::task::mounts::{self, TaskMounts};
 use fetch::Trouble;
 pub(crate) use fetch::{DIAL, SILENCE};
-use pace::Pace;
+use rate_limit::Pace;
 use serve::Reader;
 use store::Store;
 

@@ -20,9 +20,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::store::Store;
-use crate::acting::acting;
 use crate::cache::Items;
 use crate::checkpoint::files::{self, Manifest};
+use crate::impersonate::acting;
 use crate::layout::Layout;
 use crate::task::manifest::TaskManifest;
 

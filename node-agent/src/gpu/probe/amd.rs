@@ -8,7 +8,7 @@ use berth_agent_core::telemetry::{
 };
 use berth_types::GpuCondition;
 
-use super::asker::Gone;
+use super::caller::Gone;
 use super::process::Known;
 use crate::task::directories::entries;
 

@@ -10,9 +10,9 @@ use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
-use super::asker::Slot;
+use super::caller::Slot;
 use super::{Shared, say, wall_ms};
-use crate::gpu::line::Line;
+use crate::gpu::protocol::Line;
 
 /// How long one call waits: well below any deadline, so that it is not taken for one that hangs.
 const WAIT_MS: u32 = 500;

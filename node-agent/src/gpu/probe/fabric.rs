@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use nvml_wrapper::Device;
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 
-use super::asker::{Asker, Gone};
+use super::caller::{Asker, Gone};
 
 /// Of `nvmlGpuFabricState_t`.
 const NOT_SUPPORTED: u8 = 0;

@@ -5,7 +5,7 @@ use nvml_wrapper::enum_wrappers::device::{Clock, TemperatureThreshold};
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
 
-use super::asker::{Asker, Gone};
+use super::caller::{Asker, Gone};
 use super::memory;
 use crate::config::Host;
 

@@ -6,7 +6,7 @@ use berth_agent_core::telemetry::GpuMemory;
 use nvml_wrapper::Device;
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 
-use super::asker::{Asker, Gone};
+use super::caller::{Asker, Gone};
 
 /// Absent where the driver does not say, as with memory that a GPU shares with its host.
 pub(super) fn read(asker: &mut Asker, device: &Device) -> Result<Option<GpuMemory>, Gone> {

@@ -4,7 +4,7 @@ use berth_agent_core::telemetry::{GpuMig, MigDevice};
 use nvml_wrapper::Device;
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 
-use super::asker::{Asker, Gone};
+use super::caller::{Asker, Gone};
 use super::{memory, process, reader};
 
 /// Most instances of one GPU.

@@ -12,15 +12,15 @@
 //! killing itself, because leaving it in order would call into the library.
 
 mod amd;
-mod asker;
+mod caller;
 mod events;
 mod fabric;
 mod identity;
 mod memory;
 mod mig;
-mod paths;
 mod process;
 mod reader;
+mod topology;
 
 use std::ffi::OsString;
 use std::io::{BufRead, Write};
@@ -36,8 +36,8 @@ use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 use rustix::process::{Signal, getpid, kill_process};
 
-use crate::gpu::line::{Beat, Driver, LOOK_NOW, Line, Waiting};
-use asker::{Asker, Gone, Slot};
+use crate::gpu::protocol::{Beat, Driver, LOOK_NOW, Line, Waiting};
+use caller::{Asker, Gone, Slot};
 
 /// Longest time between two beats.
 const BEAT: Duration = Duration::from_secs(1);
@@ -194,7 +194,7 @@ fn find_gpus(shared: &Arc<Shared>) {
         start("gpu", move || watch_gpu(&shared, nvml, index, &known));
     }
     let wanted = (0..count).filter(|index| shared.options.is_wanted(*index));
-    paths::tell(shared, nvml, wanted.count(), &found);
+    topology::tell(shared, nvml, wanted.count(), &found);
 }
 
 fn open(shared: &Shared, slot: &Slot) -> Result<(&'static Nvml, Driver), NvmlError> {

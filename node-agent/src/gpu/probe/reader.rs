@@ -15,7 +15,7 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::sys_exports::field_id;
 
-use super::asker::{Asker, Gone};
+use super::caller::{Asker, Gone};
 use super::{memory, mig, process};
 
 /// Most links of one GPU that are asked for.

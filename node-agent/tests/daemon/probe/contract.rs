@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use berth_agent::gpu::line::Line;
+use berth_agent::gpu::protocol::Line;
 use berth_agent_core::telemetry::GpuIdentity;
 use berth_fake_nvml::scenario::Scenario;
 use berth_types::GpuCondition;

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use berth_agent::gpu::line::Line;
+use berth_agent::gpu::protocol::Line;
 use berth_agent_core::telemetry::{GpuIdentity, GpuReading};
 use berth_fake_nvml::Stage;
 use berth_fake_nvml::scenario::Scenario;

@@ -1,6 +1,6 @@
 //! What a probe reads.
 
-use berth_agent::gpu::line::Line;
+use berth_agent::gpu::protocol::Line;
 use berth_agent_core::telemetry::{
     GpuEcc, GpuIdentity, GpuMemory, GpuNvlink, GpuPath, GpuPcie, GpuReading, GpuRows, PciePath,
 };

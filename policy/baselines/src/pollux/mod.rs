@@ -11,22 +11,22 @@
 //!   nobody knows.
 //! - Jobs of other shapes than one gang of single-GPU workers are left to the planner, behind the others.
 
-mod front;
-mod pieces;
+mod pareto;
 mod problem;
 mod search;
+mod virtual_nodes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_planner::insight::Configuration;
+use berth_planner::estimate::Configuration;
 use berth_planner::policy::{Backfill, Policy, Proposal, View};
 use berth_policy::fleet::{Cadence, Fleet, Managed, exchange, rest, waits_for_others};
 use berth_policy::options::{NameError, Options};
 use berth_types::JobId;
-use pieces::Pieces;
 use problem::{Contender, Dice, Genes, Problem, RESTART_MS};
 use rand_chacha::ChaCha8Rng;
 use search::search;
+use virtual_nodes::Pieces;
 
 /// Usual time between two rounds.
 const INTERVAL_MS: u64 = 60_000;

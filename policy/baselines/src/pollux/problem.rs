@@ -6,7 +6,7 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::Rng;
 
-use super::front::Values;
+use super::pareto::Values;
 
 /// Added to each speedup, so that a job without GPUs does not make all others worthless.
 const LEAST_SPEEDUP: f64 = 1e-3;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::front::{Values, crowding, dominates, fronts};
+use super::pareto::{Values, crowding, dominates, fronts};
 use super::problem::{Dice, Genes, Problem};
 
 const POPULATION: usize = 100;

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_planner::insight::{Configuration, Speed};
+use berth_planner::estimate::{Configuration, Speed};
 use berth_policy::fleet::{self, Candidate, Fleet, Kind, Managed};
 use berth_types::JobId;
 

@@ -5,10 +5,10 @@ use berth_planner::{Job, Placer};
 use berth_types::MILLI;
 
 use super::{MOVES_EVERY_MS, Round};
-use crate::clearing::Clearing;
 use crate::duration;
 use crate::learned::placement::{Agent, Outlook, WORTH_MOVING};
 use crate::learned::victims;
+use crate::scratch_capacity::Clearing;
 
 /// Most jobs that get offers in one look.
 const MAX_TRIED: usize = 32;

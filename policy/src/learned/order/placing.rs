@@ -4,12 +4,12 @@ use berth_planner::{Job, MAX_DECLINED, Placer, ShapeId, may_avoid_models};
 use berth_types::MILLI;
 
 use super::Round;
-use crate::clearing::Clearing;
 use crate::duration;
 use crate::learned::durations::ForecastBasis;
 use crate::learned::placement::{Agent, Outlook};
 use crate::learned::ranking::Head;
 use crate::learned::urgency;
+use crate::scratch_capacity::Clearing;
 
 /// Most running jobs from which the release rates are estimated.
 const MAX_SAMPLED: usize = 256;

@@ -14,7 +14,7 @@ use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::clocks::{self, Peers};
-use crate::notes::{Memory, hash};
+use crate::learned_state::{Memory, hash};
 
 /// The subject of its notes.
 const CONDITIONS: &str = "conditions";
@@ -431,16 +431,15 @@ impl Conditions {
         // A fault costs a day's job half of its work.
         let badness = |condition: &Condition| 1.0 - condition.pace + condition.hazard / 2.0;
         all.sort_by(|a, b| badness(&b.2).total_cmp(&badness(&a.2)).then(a.0.cmp(&b.0)));
-        let worst =
-            all.iter()
-                .take(super::knowledge::MAX_REPORTED)
-                .map(|((_, gpu), name, condition)| DegradedHardware {
-                    node: (*name).clone(),
-                    gpu: *gpu,
-                    speed: condition.pace,
-                    faults_per_month: 30.0 * condition.hazard,
-                    evidence: condition.evidence.clone(),
-                });
+        let worst = all.iter().take(super::measurements::MAX_REPORTED).map(
+            |((_, gpu), name, condition)| DegradedHardware {
+                node: (*name).clone(),
+                gpu: *gpu,
+                speed: condition.pace,
+                faults_per_month: 30.0 * condition.hazard,
+                evidence: condition.evidence.clone(),
+            },
+        );
         self.summary = Arc::new(Summary {
             worst: worst.collect(),
             suspects: Suspects::new(

@@ -13,7 +13,7 @@ use berth_types::FamilySpeed;
 use serde::{Deserialize, Serialize};
 
 use super::datasheets;
-use crate::notes::{Memory, hash};
+use crate::learned_state::{Memory, hash};
 
 /// The subjects of its notes.
 const SPEEDS: &str = "speeds";

@@ -1,10 +1,10 @@
 //! The statements of `docs/operate/priorities.md`, under every policy.
 
+mod blocked_jobs;
 mod checkpoints;
 mod complaints;
 mod depth;
 mod limits;
-mod obstacles;
 mod order;
 mod pods;
 mod predictions;

@@ -1,9 +1,9 @@
 //! Policies behind a whole replica: what they see in production, and what comes of it.
 
 mod busy;
-mod insights;
+mod job_estimates;
 mod master;
+mod queue_limits;
 mod rollout;
-mod rules;
 mod scale;
 mod telemetry;

@@ -4,7 +4,7 @@
 use berth_types::Within;
 use proptest::test_runner::{TestCaseError, TestRunner};
 
-use super::sharing::known;
+use super::elastic::known;
 use super::*;
 
 /// Those that look at all jobs at intervals, at the shortest one, and those that evict.

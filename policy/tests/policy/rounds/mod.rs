@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use berth_baselines::{NAMES, by_name};
 use berth_planner::View;
+use berth_planner::estimate::{Configuration, Insight, Insights, Record, Speed};
 use berth_planner::goodput::{BatchLimits, GpuSpeedModel, GradientNoise, Observation};
-use berth_planner::insight::{Configuration, Insight, Insights, Record, Speed};
 use berth_planner::policy::Policy;
 use berth_planner::{Plan, PlanLimits, WaitCode, decide};
 use berth_policy::Priors;
@@ -23,13 +23,13 @@ use berth_types::{
 };
 use proptest::prelude::*;
 
+mod elastic;
+mod gpu_sharing;
 mod liveness;
-mod moves;
+mod migration;
+mod node_constraints;
 mod order;
-mod pairs;
 mod placement;
-mod sharing;
-mod suitability;
 
 const START_MS: u64 = 1_000_000;
 

@@ -1,10 +1,10 @@
 //! Filled jobs, run by real shells.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)] // shells are started
 
-mod checks;
+mod fields;
 mod launchers;
 mod shells;
-mod texts;
+mod validation;
 
 use std::process::Command;
 

@@ -39,7 +39,7 @@ pub(super) fn batch() -> Arc<Batch> {
         deadline_ms: 9,
         min_time_ms: 8,
         exact_gpus: true,
-        options: vec![berth_types::script::RecordedOption {
+        options: vec![berth_types::slurm_job::RecordedOption {
             component: 1,
             name: "gpu-bind".into(),
             value: "closest".into(),

@@ -2,10 +2,10 @@
 
 mod agents;
 mod batch;
+mod environment;
 mod pods;
 mod policy;
 mod service;
-mod setup;
 mod start;
 mod usage;
 
@@ -164,7 +164,7 @@ fn spec() -> JobSpec {
         origin: Some(start::origin()),
         dashboard: Some(6006),
         service: Some(service::spec().into()),
-        setup: Some(setup::whole()),
+        setup: Some(environment::whole()),
         array: Some(Box::new(ArraySpec {
             indices: "0-9:3,20".parse().expect("they are indices"),
             limit: 2,
@@ -317,7 +317,11 @@ fn job(state: JobState) -> JobView {
         waits_for: after(),
         service: Some(service::view().into()),
         replica_of: Some(JobId(3)),
-        figures: [("loss".to_owned(), berth_types::curves::Figure::new(0.5))].into(),
+        figures: [(
+            "loss".to_owned(),
+            berth_types::metric_series::Figure::new(0.5),
+        )]
+        .into(),
         expected: None,
         lent_milligpu: 2_000,
         position: Some(3),
@@ -413,7 +417,7 @@ fn attempts_in_every_phase_and_with_every_end() {
 
 fn node_spec() -> NodeSpec {
     NodeSpec {
-        admission: setup::admission(),
+        admission: environment::admission(),
         name: "n1".into(),
         address: "127.0.0.1".into(),
         labels: map(&[("gpu", "yes")]),
@@ -554,8 +558,8 @@ fn events_and_reasons() {
 
 fn launch(key: TaskKey) -> LaunchTask {
     LaunchTask {
-        setup: Some(setup::whole()),
-        secrets: setup::secrets(),
+        setup: Some(environment::whole()),
+        secrets: environment::secrets(),
         submitted_ms: 5,
         origin: Some(start::origin()),
         watch: Some(start::watch()),

@@ -3,8 +3,8 @@
 use berth_types::Epoch;
 
 use crate::backfill::predicted::trust_in;
-use crate::backfill::promise::{self, Promise};
 use crate::backfill::release::{self, Release, Trust};
+use crate::backfill::reservation::{self, Promise};
 use crate::capacity::Leeway;
 use crate::capacity::shape::ShapeId;
 use crate::explain::reason::{self, WaitCode, WaitReason};
@@ -24,8 +24,11 @@ impl<'a> Round<'a> {
     pub(crate) fn on_blocked(&mut self, job: &'a Job, shape: ShapeId, backfill: Backfill) {
         if self.is_shut_out(job, shape) {
             if (self.tells_why() || self.is_for_now_only(job))
-                && let Some(reason) =
-                    crate::windows::why_shut_out(&self.view.state, &job.spec, self.view.now_ms)
+                && let Some(reason) = crate::node_reservations::why_shut_out(
+                    &self.view.state,
+                    &job.spec,
+                    self.view.now_ms,
+                )
             {
                 self.turn_away(job, reason);
             }
@@ -91,7 +94,7 @@ impl<'a> Round<'a> {
         if is_served
             || job.not_before_ms > now_ms
             || self.is_for_now_only(job)
-            || crate::windows::awaited(state, &job.spec, now_ms).is_some()
+            || crate::node_reservations::awaited(state, &job.spec, now_ms).is_some()
         {
             return None;
         }
@@ -150,7 +153,7 @@ impl<'a> Round<'a> {
             (trust, self.runtimes),
         );
         let (told, before) =
-            promise::promise(capacity, releases, request, job.id, &mut self.checks)?;
+            reservation::promise(capacity, releases, request, job.id, &mut self.checks)?;
         let released = before
             .iter()
             .flat_map(|release| release.placements().map(|task| (release.groups(), task)));
@@ -205,7 +208,7 @@ impl<'a> Round<'a> {
             &self.plan.bundles,
             (trust, self.runtimes),
         );
-        let found = promise::promise(
+        let found = reservation::promise(
             &mut self.capacity,
             releases,
             self.shapes.get(shape),

@@ -9,7 +9,7 @@ use berth_types::NodeId;
 use imbl::ordmap::DiffItem;
 
 use crate::capacity::Capacity;
-use crate::capacity::room::Look;
+use crate::capacity::free::Look;
 
 /// The capacity of the last round.
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use berth_types::Resources;
 
 use super::Capacity;
-use super::room::bytes;
+use super::free::bytes;
 use super::shape::{GpuMatch, Shape};
 use crate::place::gpu_pick;
 

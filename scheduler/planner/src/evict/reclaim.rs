@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use crate::capacity::shape::{Shape, ShapeId};
 use crate::capacity::{Capacity, Leeway};
-use crate::evict::price::{lost_gpu_ms, would_lose};
+use crate::evict::cost::{lost_gpu_ms, would_lose};
 use crate::evict::{held, is_evictable};
 use crate::guarantees::preemption::{Ground, is_protected, may_preempt};
 use crate::place::{Placed, place};

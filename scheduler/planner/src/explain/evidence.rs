@@ -6,7 +6,7 @@ use berth_types::units::counted;
 use berth_types::{GroupSpec, Mismatch, NodeState, Resources};
 
 use crate::capacity::class::Class;
-use crate::capacity::room::Look;
+use crate::capacity::free::Look;
 use crate::capacity::shape::GpuMatch;
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::reason::{self, plural};
@@ -330,7 +330,7 @@ fn unmet_host(group: &GroupSpec, nodes: &[&Node]) -> Option<(String, String)> {
     let (name, most) = r
         .counted
         .beyond(nodes.iter().map(|node| &node.spec.counted))?;
-    let most = berth_types::counted::text(name, most);
+    let most = berth_types::custom_resources::text(name, most);
     Some((
         format!("no node has more than {most}"),
         format!("at most {most} per worker"),

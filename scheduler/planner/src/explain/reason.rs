@@ -7,7 +7,7 @@ use berth_types::Counts;
 use berth_types::units::duration;
 use berth_types::{GroupSpec, JobId, MILLI, NodeId};
 
-use crate::capacity::seat::Seat;
+use crate::capacity::node::Seat;
 use crate::capacity::shape::Shape;
 use crate::capacity::{Capacity, Leeway};
 use crate::place::{Placed, Spread, workers_that_fit};
@@ -223,8 +223,8 @@ fn short_of(capacity: &Capacity, shape: &Shape<'_>) -> Option<&'static str> {
     if !counted.is_empty() && fit_without(false, false) {
         Some(
             match Vec::from_iter(counted.keys().map(String::as_str))[..] {
-                [berth_types::counted::SCRATCH] => "scratch space",
-                [berth_types::counted::BANDWIDTH] => "bandwidth",
+                [berth_types::custom_resources::SCRATCH] => "scratch space",
+                [berth_types::custom_resources::BANDWIDTH] => "bandwidth",
                 _ => "counted resources",
             },
         )
@@ -257,7 +257,7 @@ fn left_of_host(capacity: &Capacity, seat: &Seat, shape: &Shape<'_>) -> String {
     let mut free = seat.node.spec.counted.clone();
     free.remove(amounts.counted(index as u32));
     let lacking = needs().find_map(|r| r.counted.beyond(std::iter::once(&free)));
-    short.extend(lacking.map(|(name, free)| berth_types::counted::text(name, free)));
+    short.extend(lacking.map(|(name, free)| berth_types::custom_resources::text(name, free)));
     let is_accepted = |gpu: &berth_types::GpuInfo| {
         (shape.groups.iter())
             .all(|group| group.constraints().accepts_gpu(&gpu.model, gpu.mem_bytes))

@@ -7,8 +7,8 @@ use berth_types::{Attempt, JobId, JobState, NodeState, TaskPhase};
 
 use crate::HeadReservation;
 use crate::backfill::release::Trust;
-use crate::backfill::{promise, release};
-use crate::capacity::room::Look;
+use crate::backfill::{release, reservation};
+use crate::capacity::free::Look;
 use crate::capacity::shape::{Shape, Shapes};
 use crate::capacity::{Capacity, Leeway};
 use crate::explain::evidence;
@@ -297,8 +297,8 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
                 format!("the end of other jobs of {}", spec.user),
             ));
         }
-        let WaitReason { code, text } =
-            crate::windows::awaited(state, spec, self.now_ms).or_else(|| {
+        let WaitReason { code, text } = crate::node_reservations::awaited(state, spec, self.now_ms)
+            .or_else(|| {
                 state.windows.get_min()?;
                 let mut capacity = Capacity::of_nodes(
                     state.nodes.values().filter(|node| node.is_schedulable()),
@@ -306,7 +306,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
                 );
                 let mut shapes = Shapes::new();
                 let shape = shapes.intern(spec, &capacity);
-                crate::windows::in_the_way(
+                crate::node_reservations::in_the_way(
                     &mut capacity,
                     state,
                     (spec, shapes.get(shape)),
@@ -420,7 +420,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         if has_room && fits(&capacity) {
             return self.held_back();
         }
-        let reserved = crate::windows::why_shut_out(self.state, spec, self.now_ms);
+        let reserved = crate::node_reservations::why_shut_out(self.state, spec, self.now_ms);
         let mut text = match reserved.filter(|_| has_room) {
             Some(reason) => format!("it fits now only on reserved nodes: {}", reason.text),
             None => reason::does_not_fit(&capacity, shape),
@@ -436,7 +436,7 @@ left_ms => format!("later jobs have overtaken it; it is overdue in {}, and then 
         }
         let index = crate::JobIndex::at(self.state, self.now_ms);
         let releases = release::releases(self.state, &index, &[], (Trust::Expected, None));
-        let soonest = promise::promise(&mut capacity, releases, shape, self.job.id, &mut 0);
+        let soonest = reservation::promise(&mut capacity, releases, shape, self.job.id, &mut 0);
         let unblock = soonest.map_or_else(
             || self.unforeseen_end().to_owned(),
             |(told, _)| self.unblock(&capacity, shape, &told),

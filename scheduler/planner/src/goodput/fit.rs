@@ -4,7 +4,7 @@
 //! SOSP 2023, section 3.3): root mean squared logarithmic errors of computing and of whole steps, a pull towards no
 //! overlap and towards networks that do not degrade. What was never seen is assumed to cost nothing, so that it is tried.
 
-use super::bounded::{Bounds, Value, minimise};
+use super::lbfgsb::{Bounds, Value, minimise};
 use super::throughput::{NOTHING_S, ThroughputModel};
 
 /// Pull of the overlap towards 1.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::batch::{BatchLimits, best_batch, divide};
 use super::noise::GradientNoise;
 use super::throughput::ThroughputModel;
-use crate::insight::{Configuration, Speed};
+use crate::estimate::{Configuration, Speed};
 
 /// What is known of a job's speed.
 #[derive(Clone, Debug, Default)]

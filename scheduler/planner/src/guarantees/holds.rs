@@ -1,4 +1,4 @@
-//! Backfill delays neither a higher priority nor an overdue job of its queue and team, nor a team that is [`owed`] its fair share.
+//! Backfill delays neither a higher priority nor an overdue job of its queue and team, nor a team that is [`fair_share`] its fair share.
 //!
 //! Before a job starts, each waiting job that [`precedes`] it gets a hold: the nodes on which it can start soonest by the time limits of
 //! what runs, and its part of the queue's and its user's limits. The job may use these only if its own time limit ends before then.
@@ -8,7 +8,7 @@
 //!
 //! A [promise](crate::backfill::promise) is finer, but there is only one for each class of nodes, and only if the policy wants it.
 
-mod owed;
+mod fair_share;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,7 +42,7 @@ struct Hold<'a> {
     start_ms: Option<u64>,
     phase: BackfillPhase,
     /// If it holds against the teams or users who have had more.
-    deficit: Option<owed::Deficit<'a>>,
+    deficit: Option<fair_share::Deficit<'a>>,
 }
 
 impl Hold<'_> {
@@ -73,7 +73,7 @@ enum Scope {
 pub(crate) struct Holds<'a> {
     all: Vec<Hold<'a>>,
     queues: BTreeMap<LaneKey<'a>, Unheld<'a>>,
-    owed: owed::Owed<'a>,
+    owed: fair_share::Owed<'a>,
     /// The jobs of the bundle under trial, which hold nothing against each other.
     pub(crate) served: Vec<JobId>,
 }
@@ -580,7 +580,7 @@ impl<'a> Round<'a> {
             deficit,
             ..
         } = &self.holds.all[*holds.first()?];
-        let why = if let Some(owed::Deficit::User(_)) = deficit {
+        let why = if let Some(fair_share::Deficit::User(_)) = deficit {
             "whose user has had less than their fair share"
         } else if deficit.is_some() {
             "whose team has used less of its fair share"

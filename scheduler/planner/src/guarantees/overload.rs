@@ -2,7 +2,7 @@
 //!
 //! The order alone does not give equal shares: small jobs take the GPUs that are gathering for larger ones, and a long backlog keeps
 //! becoming overdue. So while some users have a standing backlog, those who have had more than they must leave their
-//! [holds](super::holds) alone, and get fewer [turns](super::first_come). In a passing burst, that would only leave GPUs idle.
+//! [holds](super::holds) alone, and get fewer [turns](super::fifo_start). In a passing burst, that would only leave GPUs idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -8,7 +8,7 @@ use berth_types::{AttemptPhase, JobId};
 
 use super::size::may_resize;
 use crate::JobIndex;
-use crate::evict::price::has_much_unsaved;
+use crate::evict::cost::has_much_unsaved;
 use crate::policy::{ByPriority, View};
 use crate::queues::Queues;
 use crate::queues::usage::{Usage, weight};
@@ -102,7 +102,7 @@ impl<'a> Preemptions<'a> {
                 queues.at_user_limit(spec).is_some()
             };
         is_at_limit
-            || crate::windows::awaited(state, spec, self.view.now_ms).is_some()
+            || crate::node_reservations::awaited(state, spec, self.view.now_ms).is_some()
             || !self.take_from_team(job, evicted)
     }
 

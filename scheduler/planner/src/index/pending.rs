@@ -13,7 +13,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 
 use super::JobIndex;
-use super::holdings::Holding;
+use super::allocations::Holding;
 
 /// A request, and the pending jobs that make it.
 pub(crate) type LineRef<'a> = (&'a Asked, &'a OrdSet<PendingKey>);

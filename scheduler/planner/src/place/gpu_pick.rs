@@ -2,11 +2,11 @@
 //! in use already.
 
 use berth_types::Counts;
-use berth_types::counted::NO_COUNTS;
+use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{GpuInfo, GpuShare, GroupSpec, MILLI, Resources};
 
 use crate::capacity::class::Class;
-use crate::capacity::room::{WHOLE, bytes, signed};
+use crate::capacity::free::{WHOLE, bytes, signed};
 use crate::capacity::shape::GpuMatch;
 use crate::capacity::{Capacity, Leeway};
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::counted::NO_COUNTS;
+use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{GroupSpec, MILLI, Resources, TaskPlacement};
 
-use crate::capacity::room::{WHOLE, bytes, signed};
+use crate::capacity::free::{WHOLE, bytes, signed};
 use crate::capacity::shape::{GpuMatch, Shape};
 use crate::capacity::{Capacity, Leeway};
 use crate::place::gpu_pick::NodeRoom;

@@ -2,7 +2,7 @@
 //!
 //! Such a quick pass plans a prefix of what a full pass would, so no job passes another by it. Deeper jobs backfill in the next full pass.
 
-use super::lane::Item;
+use super::team_queue::Item;
 use crate::policy::{Action, Proposal, ProposedBundle};
 use crate::round::Round;
 

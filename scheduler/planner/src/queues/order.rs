@@ -8,7 +8,7 @@ use berth_state::{Job, State};
 use berth_types::JobId;
 
 use super::Queues;
-use super::lane::{Item, Lane, is_start};
+use super::team_queue::{Item, Lane, is_start};
 use super::tournament::{Head, Tournament};
 use super::usage::{Usage, weight};
 use crate::policy::{Action, Proposal, ProposedBundle, Rest, View};

@@ -6,9 +6,9 @@ use berth_state::{Job, held_milligpu};
 use berth_types::{AttemptPhase, TaskPlacement};
 
 use super::in_place::{listed_size, numbered, workers_of};
-use crate::evict::price::resize_ms;
+use crate::estimate::Configuration;
+use crate::evict::cost::resize_ms;
 use crate::guarantees::preemption::can_restart;
-use crate::insight::Configuration;
 use crate::queues::most_workers;
 use crate::round::{Round, StartRequest};
 

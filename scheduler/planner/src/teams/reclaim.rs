@@ -9,7 +9,7 @@ use berth_types::Resource;
 
 use super::{borrows, branch, change_firm};
 use crate::capacity::shape::ShapeId;
-use crate::evict::price::lost_gpu_ms;
+use crate::evict::cost::lost_gpu_ms;
 use crate::evict::reclaim::{MAX_BORROWERS, Part, add_whole, lacking, loan_reason};
 use crate::evict::{held, is_evictable};
 use crate::guarantees::preemption::{is_protected, may_preempt};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_planner::View;
-use berth_planner::insight::Insights;
+use berth_planner::estimate::Insights;
 use berth_planner::policy::{Backfill, POOL_LABEL, Pool, Proposal, ProposedBundle, Rest};
 use berth_planner::{Plan, PlanLimits, Planner, plan};
 use berth_state::Node;

@@ -4,9 +4,9 @@
 mod cost;
 mod idle;
 mod lab;
-mod laws;
 mod overtaking;
 mod partitions;
+mod properties;
 mod queues;
 mod resizing;
 mod script;

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 
 use berth_agent_protocol::{CheckpointInterval, Directive, Notice, SignalTime, Tombstone};
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     Attempt, AttemptPhase, Epoch, HeldFor, JobId, NodeId, Progress, StopCause, StopNote, TaskExit,
     TaskInventory, TaskKey, TaskPhase,
 };
 
+use super::checkpoint_intervals::Intervals;
+use super::eviction_notices::Notices;
 use super::health::ask_for_tests;
-use super::intervals::Intervals;
-use super::notices::Notices;
 use super::readiness::order_checks;
 use super::session::Session;
 use super::speculation;
-use super::standing::is_awaited;
+use super::task_validity::is_awaited;
 use crate::Effect;
 use crate::launch;
 use crate::launch::Launcher;

@@ -2,7 +2,7 @@
 
 use berth_agent_protocol::Completion;
 use berth_state::Job;
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{AttemptEnd, AttemptPhase, NodeId, StepExit, TaskKey, TaskPhase};
 use imbl::OrdSet;
 

@@ -13,7 +13,7 @@ use berth_types::{
 };
 
 use super::session::Session;
-use super::standing::is_awaited;
+use super::task_validity::is_awaited;
 use crate::leader::Leader;
 
 /// Members may be in the middle of an evaluation, and newcomers may have an image to fetch.

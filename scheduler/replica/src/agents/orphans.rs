@@ -14,7 +14,7 @@ use berth_types::orphan::TaskDescription;
 use berth_types::{NodeId, TaskInventory, TaskKey};
 
 use super::session::Session;
-use super::standing::is_given_up;
+use super::task_validity::is_given_up;
 use crate::Effect;
 use crate::leader::Leader;
 

@@ -10,7 +10,7 @@ use berth_types::{
 
 use super::MAX_TASKS_PER_COMMAND;
 use super::speculation::copies_on;
-use super::standing::{Standing, is_awaited, judge};
+use super::task_validity::{Standing, is_awaited, judge};
 use crate::launch;
 use crate::leader::Leader;
 use berth_state::Job;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use berth_agent_protocol::{AgentReport, Directive, Tombstone};
 use berth_types::Counts;
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     Admission, CopyStore, Epoch, HealthCheck, HostReport, JobId, MasterInfo, NodeId, NodeSpec,
     TaskKey,
 };
 
 use super::Agents;
-use super::standing::is_given_up;
+use super::task_validity::is_given_up;
 use crate::leader::Leader;
 use crate::{Effect, Replica};
 use berth_state::Node;

@@ -12,7 +12,7 @@ use super::session::Session;
 use crate::launch;
 use crate::launch::Launcher;
 use crate::leader::Leader;
-use crate::pace::Late;
+use crate::stragglers::Late;
 use berth_planner::{Spare, free_places, spare_places};
 use berth_state::apply::check_place;
 use berth_state::command::{Command, SpeculationChange, SpeculationOrder};

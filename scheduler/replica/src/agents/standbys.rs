@@ -9,13 +9,13 @@ use std::sync::Arc;
 use berth_agent_protocol::{Imports, StandbyOrder};
 use berth_state::command::Bundle;
 use berth_state::{Job, Node, State};
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{JobId, NodeId, TaskKey};
 
 use super::Agents;
-use super::notices::saves_first;
+use super::eviction_notices::saves_first;
 use super::session::Session;
-use super::standing::is_awaited;
+use super::task_validity::is_awaited;
 use crate::launch::Launcher;
 use crate::leader::Leader;
 
@@ -59,7 +59,7 @@ impl Standbys {
 
     /// True while an evicted job is not to hear of it.
     pub(super) fn holds_back(&self, job: &Job) -> bool {
-        self.held.contains_key(&job.id) && super::notices::is_evicted_job(job)
+        self.held.contains_key(&job.id) && super::eviction_notices::is_evicted_job(job)
     }
 
     /// Adds to the session's next directive what its node is to get ready for, and what not any more. True if anything was added.

@@ -8,7 +8,7 @@ use berth_types::{Epoch, Isolation, JobId, JobView, NodeId, Progress};
 use imbl::OrdMap;
 
 use super::Agents;
-use super::figures::{Figures, heard_curves};
+use super::metrics::{Figures, heard_curves};
 use super::usage::Meter;
 
 pub(crate) struct AgentsView {
@@ -41,7 +41,7 @@ impl AgentsView {
             .get(&job.id)
             .is_some_and(|nodes| super::epilogs::is_completing(job, nodes))
         {
-            view.reason = berth_types::script::EPILOG_REASON.to_owned();
+            view.reason = berth_types::slurm_job::EPILOG_REASON.to_owned();
             view.reason_text = "its work has ended, and the epilog runs".to_owned();
         }
         let heard = heard_curves(&self.figures, job);

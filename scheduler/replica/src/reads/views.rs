@@ -1,6 +1,6 @@
 //! Reads for those who watch all the time. They cost what has changed, not what there is.
 
-mod holdings;
+mod allocations;
 mod tiles;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -130,7 +130,7 @@ impl Snapshot {
         let finished = (state.finished > request.after_finished).then_some(state.finished + 1);
         let jobs = ids.iter().filter_map(|id| state.job(*id));
         Ok(Response::Holdings(Holdings {
-            attempts: jobs.flat_map(|job| holdings::holdings(job)).collect(),
+            attempts: jobs.flat_map(|job| allocations::holdings(job)).collect(),
             next: (more.map(|id| id.0)).or(finished.map(|before| HISTORY_PAGE | before)),
             finished: state.finished,
         }))
@@ -157,7 +157,7 @@ pub(super) fn finished_holdings(
     let wanted = found.iter().filter(is_wanted);
     Response::Holdings(Holdings {
         attempts: wanted
-            .flat_map(|one| holdings::holdings(&one.job))
+            .flat_map(|one| allocations::holdings(&one.job))
             .collect(),
         next: last.map(|last| HISTORY_PAGE | last.seq),
         finished,

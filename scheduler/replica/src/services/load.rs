@@ -17,8 +17,8 @@ use berth_types::service::Traffic;
 use berth_types::{GpuDigest, JobId, PolicyMode, PolicyStage, ServiceName};
 use serde::{Deserialize, Serialize};
 
-use super::minutes::Minutes;
-use super::words;
+use super::explain;
+use super::minute_stats::Minutes;
 use crate::leader::Leader;
 
 const TICK_MS: u64 = TICK_S * 1_000;
@@ -340,7 +340,11 @@ impl Leader<'_> {
         if decision.replicas != service.wanted
             && (start_ms.is_some() || decision.replicas > service.wanted)
         {
-            self.set_replicas(job.id, decision.replicas, words::because(&decision, &terms));
+            self.set_replicas(
+                job.id,
+                decision.replicas,
+                explain::because(&decision, &terms),
+            );
         }
         if (tick + job.id.0).is_multiple_of(NOTE_EVERY) {
             self.proposals

@@ -5,7 +5,7 @@ use berth_replica::Input;
 use berth_types::pods::{PodQuery, PodWork};
 
 use crate::cluster::Cluster;
-use crate::kinds;
+use crate::job_kinds;
 
 fn list_pods(cluster: &mut Cluster, changed_after: u64) -> PodWork {
     let query = PodQuery {
@@ -23,9 +23,9 @@ fn a_bridge_misses_no_job_when_the_leader_begins_to_serve_twice_in_one_term() {
     let mut cluster = Cluster::for_all_kinds();
     let leader = cluster.leader();
     let version = list_pods(&mut cluster, 0).version;
-    let job = cluster.submit(leader, kinds::spec("pods"));
+    let job = cluster.submit(leader, job_kinds::spec("pods"));
     // To correct the cluster's time, the leader drops its memory and its agents without an election.
-    let now_ms = cluster.now_ms + 24 * kinds::HOUR_MS;
+    let now_ms = cluster.now_ms + 24 * job_kinds::HOUR_MS;
     cluster
         .inputs
         .push_back((leader, Input::WallClock { now_ms }));

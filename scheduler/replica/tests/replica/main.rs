@@ -5,10 +5,10 @@
 #![allow(clippy::unwrap_used)]
 
 mod bridge_versions;
+mod checkpoint_copies;
 mod clocks;
 mod cluster;
 mod consolidation;
-mod copies;
 #[cfg(debug_assertions)]
 mod cost;
 mod disk;
@@ -17,25 +17,25 @@ mod forwarding;
 mod gangs;
 mod gateway_reports;
 mod gpus;
-mod kinds;
+mod helper_groups;
+mod job_kinds;
+mod job_requests;
 mod lease;
+mod lost_nodes;
 mod lost_tasks;
-mod members;
+mod membership;
 mod nodes;
-mod pace;
-mod patience;
 mod pools;
 mod reads;
 mod reconnects;
-mod reopened;
-mod requests;
+mod restart;
 mod restore;
 mod roles;
 mod scripted_agents;
-mod service;
 mod slow_links;
 mod speculation;
 mod start_timeout;
+mod stragglers;
 mod teams;
 
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use berth_state::{query, visits};
 use berth_types::{JobFilter, JobId, JobState, JobView, MAX_PAGE};
 
 use crate::cluster::{Cluster, gang};
-use crate::kinds::spec;
+use crate::job_kinds::spec;
 
 impl Cluster {
     fn confirm(&mut self, request: Request) -> Read {

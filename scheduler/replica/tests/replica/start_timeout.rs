@@ -7,7 +7,7 @@ use berth_agent_protocol::TaskEvent;
 use berth_types::{JobState, Readiness};
 
 use crate::cluster::{Cluster, running};
-use crate::kinds;
+use crate::job_kinds;
 use crate::scripted_agents::{launched, run_with_heartbeats, send};
 
 #[test]
@@ -17,7 +17,7 @@ fn a_replica_does_not_time_out_while_its_passed_check_waits_for_the_disk() {
         (Readiness::NotReady("loading".into()), JobState::Stopping),
     ] {
         let mut cluster = Cluster::for_all_kinds();
-        let mut spec = kinds::spec("service");
+        let mut spec = job_kinds::spec("service");
         spec.groups[0].nodes = vec!["n1".into()];
         Arc::make_mut(spec.service.as_mut().unwrap()).start_timeout_ms = 2_000;
         cluster.submit(cluster.leader(), spec);

@@ -10,7 +10,7 @@ use berth_types::{
 };
 
 use crate::cluster::Cluster;
-use crate::kinds::{HOUR_MS, KINDS, spec};
+use crate::job_kinds::{HOUR_MS, KINDS, spec};
 
 fn booked(kind: &str, account: &str, qos: &str) -> JobSpec {
     let booking = Booking {

@@ -2,12 +2,12 @@
 
 pub(super) mod admission;
 pub(super) mod arrays;
+pub(super) mod changes;
 mod deadlines;
 pub(super) mod dependencies;
 pub(super) mod holds;
+pub(super) mod idempotency;
 pub(super) mod inputs;
-pub(super) mod keys;
-pub(super) mod orders;
 pub(super) mod requests;
 pub mod scale;
 pub(super) mod steps;

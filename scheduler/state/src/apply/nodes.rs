@@ -4,4 +4,4 @@ pub(super) mod health;
 mod kubelets;
 mod maintenance;
 pub(super) mod membership;
-pub(super) mod service;
+pub(super) mod reliability;

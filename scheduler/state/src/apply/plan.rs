@@ -3,8 +3,8 @@
 //! A leader plans on a copy of the state that may be behind by the time the plan is committed, and a plan may come from
 //! a leader that was deposed meanwhile. So nothing of it is trusted.
 
-mod fault;
-mod room;
+mod capacity;
+mod error;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use berth_types::{AttemptPhase, JobId, JobSpec, TaskPlacement};
 use super::{CommandResult, MAX_RESERVATIONS, Rejection, transition::Transition};
 use crate::command::{Bundle, Eviction, Start};
 use crate::{Claim, Job, State, milligpu_of};
-pub use fault::PlanFault;
-use room::Room;
+use capacity::Room;
+pub use error::PlanFault;
 
 impl Transition<'_> {
     pub(super) fn apply_plan(&mut self, bundles: &[Bundle]) -> CommandResult {
@@ -101,7 +101,7 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
         check_keeps(state, job, eviction, bundle)?;
         room.free_queue(job);
         let tasks = job.attempt.iter().flat_map(|a| a.tasks.iter());
-        for task in tasks.filter(|t| !room::is_ended(t.phase)) {
+        for task in tasks.filter(|t| !capacity::is_ended(t.phase)) {
             room.free(Claim::of(job, &task.placement));
         }
     }
@@ -125,7 +125,7 @@ fn check_bundle(state: &State, bundle: &Bundle) -> Result<(), PlanFault> {
             room.take_team(job, &start.placements)?;
         }
         room.check_nearness(state.next_spec(job), start)?;
-        room::check_spread(state.next_spec(job), start)?;
+        capacity::check_spread(state.next_spec(job), start)?;
         if let Some(host) = start.beside {
             // A place that is kept would outlive the reasons for it.
             let is_plain = !reserves && !kept && bundle.starts.len() == 1;

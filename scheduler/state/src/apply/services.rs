@@ -3,8 +3,8 @@
 mod adoption;
 mod coverage;
 mod keys;
+mod reconcile;
 mod replicas;
-mod review;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;

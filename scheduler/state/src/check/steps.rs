@@ -1,6 +1,6 @@
 //! A job's steps have numbers of their own, and only those of its current attempt run.
 
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 
 use super::Report;
 use crate::State;

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 use berth_types::{Evidence, Finding, GpuCondition, GpuDigest, Sign};
 
-use super::surroundings::Surroundings;
+use super::context::Surroundings;
 use model::{CLUES, FITTED, Weights};
 pub use trend::Clues;
 use trend::{Peers, Trend};

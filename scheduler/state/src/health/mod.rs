@@ -26,12 +26,12 @@
 //!
 //! [`apply`](crate::apply) keeps the records; masters and the simulator only bring evidence, and answer tests.
 
+mod context;
 pub(crate) mod failures;
 pub mod forecast;
+mod monitor;
 mod record;
 mod rules;
-mod signs;
-mod surroundings;
 pub mod xid;
 
 use std::sync::Arc;
@@ -39,12 +39,12 @@ use std::sync::Arc;
 use berth_types::{GpuDigest, HealthView, NodeId};
 use imbl::OrdMap;
 
+pub use context::Surroundings;
 pub use failures::Failure;
+pub use monitor::{Watch, pace};
 pub use record::{COOLED, Cooling, Health, NodeHealth, SUSPECT_POINTS, TOO_MUCH_POINTS};
 pub(crate) use record::{Consequence, cooling};
 pub use rules::{INFINIBAND, Rules};
-pub use signs::{Watch, pace};
-pub use surroundings::Surroundings;
 
 use crate::{State, Table};
 

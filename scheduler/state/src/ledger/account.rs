@@ -21,7 +21,7 @@
 use berth_types::{CheckpointRecord, Ledger, Progress, TimeClass};
 use serde::{Deserialize, Serialize};
 
-use super::work::{Pieces, Work};
+use super::span::{Pieces, Work};
 use crate::Shift;
 
 /// GPU time whose class is settled.

@@ -6,9 +6,9 @@
 mod account;
 mod hours;
 mod periods;
-mod work;
+mod span;
 
 pub use account::{Account, Held, Settled};
 pub use hours::{HOUR_MS, Hours, MAX_HOURS, MAX_ROWS, Row};
 pub use periods::Periods;
-pub use work::Work;
+pub use span::Work;

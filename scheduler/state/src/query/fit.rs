@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use berth_types::{Fault, GroupSpec, JobSpec, MILLI, NodeSpec, Within};
 
-use super::short::{gpus_of, short_of, size, too_large};
+use super::shortage::{gpus_of, short_of, size, too_large};
 use crate::{NodeShape, State};
 
 /// Every reason why the job can never start here; also fine if no node is known yet.

@@ -197,7 +197,7 @@ pub(super) fn of_end(finished: &FinishedJob) -> &'static str {
         Outcome::TimedOut => "TimeLimit",
         Outcome::NodeLost => "NodeFail",
         Outcome::Rejected if finished.job.is_too_late(finished.ended_ms) => {
-            berth_types::script::DEADLINE_REASON
+            berth_types::slurm_job::DEADLINE_REASON
         }
         Outcome::Rejected => "Rejected",
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{Delivery, Epoch, HeldFor, SecretValue, StepRecord};
 use serde::{Deserialize, Serialize};
 

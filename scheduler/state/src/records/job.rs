@@ -11,7 +11,7 @@ use berth_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::order::{ArrayProgress, Hold};
+use super::eligibility::{ArrayProgress, Hold};
 
 /// Past attempts kept in the record; older ones are only counted.
 pub const MAX_PAST: usize = 16;
@@ -92,7 +92,7 @@ pub struct Job {
     pub replica: Option<Box<super::ReplicaOf>>,
     /// What it has reported, and what was measured of its GPUs.
     #[serde(default)]
-    pub curves: Option<Arc<berth_types::curves::Curves>>,
+    pub curves: Option<Arc<berth_types::metric_series::Curves>>,
     /// Its owner was sent a message about its wait.
     #[serde(default)]
     pub wait_sent: bool,

@@ -5,39 +5,39 @@
 //!
 //! Invariants are re-derived by [`check`](crate::check). Finished jobs are not here: they leave for the history.
 
-mod asked;
 mod backfill;
 mod batch;
 mod certificates;
+mod checkpointing;
 mod copies;
 mod delay;
 mod derive;
+pub(crate) mod eligibility;
 mod event;
 mod indexes;
 mod job;
 mod kind;
-mod marks;
+mod learned_state;
 mod node;
-mod notes;
-pub(crate) mod order;
 mod outbox;
+mod pending_cursor;
 pub(crate) mod persistent;
 mod pod_outcome;
 mod ports;
 mod queue;
+mod request_groups;
 mod resizing;
 mod restored;
 mod roles;
 mod rollout;
-mod saving;
 mod service;
 mod shape;
 mod sharing;
-mod shift;
 mod speculation;
+mod submission_marks;
 mod summary;
 mod table;
-mod turns;
+mod time_shift;
 mod usage;
 
 use std::collections::BTreeSet;
@@ -54,36 +54,36 @@ use crate::absence::Away;
 use crate::checkpoint::failures::Service;
 use crate::health::Records;
 use crate::ledger::{Account, Hours};
-pub use asked::Asked;
-pub use asked::Request;
 pub use backfill::{BackfillPhase, BackfillWindow};
 pub use batch::{BatchProgress, MAX_STEPS, SIGNAL_LASTS_MS};
 pub use certificates::{Certificate, Certificates, Revocation, Revocations, TokenUse};
+pub use checkpointing::{FRESH_MS, Saving};
 pub use copies::Copies;
 pub use delay::Delay;
+pub use eligibility::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use event::{JobEvent, NodeEvent};
 pub use indexes::{Changes, Indexes, NodeTotals};
 pub use job::{Fencing, FinishedJob, Job, MAX_PAST, PendingKey, Reservation, Tally};
 pub use kind::JobKind;
-pub use marks::KeyMarks;
+pub use learned_state::{MAX_NOTE_BYTES, Notes};
 pub use node::{GpuUse, Node, RESTORED_MS};
-pub use notes::{MAX_NOTE_BYTES, Notes};
-pub use order::{ArrayProgress, Hold, HoldCause, MAX_MISSES, Miss, element_spec};
 pub use outbox::{MAX_MESSAGES, MAX_SUBSCRIBERS, Outbox};
+pub use pending_cursor::Turns;
 pub use ports::ports_of;
 pub(crate) use queue::decayed;
 pub use queue::{COUNTED_MS, Queue, USAGE_DECAY_STEP_MS, held_milligpu, milligpu_of};
+pub use request_groups::Asked;
+pub use request_groups::Request;
 pub use restored::{DEFAULT_BUMP, MAX_BUMP, Orphan, OrphanTask, Restored};
 pub use rollout::Rollout;
-pub use saving::{FRESH_MS, Saving};
 pub(crate) use service::replica_spec;
 pub use service::{ReplicaOf, ServiceProgress};
 pub use shape::NodeShape;
-pub(crate) use shift::Shift;
 pub use speculation::{Speculation, Stake};
+pub use submission_marks::KeyMarks;
 pub use summary::{Concern, JobSummary, NodeSummary};
 pub use table::{Change, Summarise, Table, Visiting, visits};
-pub use turns::Turns;
+pub(crate) use time_shift::Shift;
 pub(crate) use usage::Claim;
 
 /// The cluster version from which on GPU time is accounted for.
@@ -273,7 +273,7 @@ pub struct State {
     pub restored: Restored,
     /// The scripts and environments of batch jobs.
     #[serde(default)]
-    pub pieces: crate::parcel::Pieces,
+    pub pieces: crate::script_payload::Pieces,
     /// Nodes that are to reboot, or do.
     #[serde(default, with = "persistent::map")]
     pub reboots: OrdMap<NodeId, crate::reboot::Reboot>,
@@ -391,7 +391,7 @@ impl State {
     pub(crate) fn join_pending(&mut self, id: JobId) {
         if let Some(job) = self.jobs.get(&id) {
             let queue = self.queue_of(&job.spec).cloned();
-            asked::join(&mut self.pending, &mut self.lines, job, queue);
+            request_groups::join(&mut self.pending, &mut self.lines, job, queue);
             if job.delay.turn_ms.is_some() {
                 self.passed.insert(job.pending_key());
             }
@@ -402,7 +402,7 @@ impl State {
     pub(crate) fn leave_pending(&mut self, id: JobId) {
         if let Some(job) = self.jobs.get(&id) {
             let queue = self.queue_of(&job.spec).cloned();
-            asked::leave(&mut self.pending, &mut self.lines, job, queue);
+            request_groups::leave(&mut self.pending, &mut self.lines, job, queue);
             if job.delay.turn_ms.is_some() {
                 self.passed.remove(&job.pending_key());
             }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::messages::{Message, Notify, Occasion, Subscription};
+use berth_types::notifications::{Message, Notify, Occasion, Subscription};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Rank, TaskKey, TaskPhase,
     TaskPlacement, TaskRecord,
@@ -88,7 +88,7 @@ impl OrphanTask {
             gpus: &placement.gpus,
             millicpu: self.millicpu,
             mem_bytes: self.mem_bytes,
-            counted: &berth_types::counted::NO_COUNTS,
+            counted: &berth_types::custom_resources::NO_COUNTS,
         }
     }
 }

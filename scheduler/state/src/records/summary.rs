@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::messages::Occasion;
+use berth_types::notifications::Occasion;
 use berth_types::{
     AttemptPhase, Epoch, HealthStage, JobSpec, JobState, MILLI, NodeSpec, NodeState,
 };

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use berth_types::Counts;
-use berth_types::counted::NO_COUNTS;
+use berth_types::custom_resources::NO_COUNTS;
 use berth_types::{GpuShare, JobId, NodeId, NodeSpec, Rank, Resources, TaskPlacement};
 
 use super::{GpuUse, Job, Node, NodeShape, State};

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::allotment::USUAL_QOS;
+use berth_types::slurm_env::USUAL_QOS;
 use berth_types::team::EVERYBODY;
 use berth_types::units::exact_duration;
 use berth_types::{Budget, Fault, JobSpec, MILLI, TeamId};

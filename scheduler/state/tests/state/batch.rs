@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use berth_state::command::{CLUSTER_VERSION, JobOrder};
 use berth_state::{Command, State};
-use berth_types::rules::RELEASE_0_3;
-use berth_types::script::SCRIPT_STEP;
+use berth_types::job_rules::RELEASE_0_3;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
     Amendment, AttemptPhase, Batch, Epoch, HeldFor, JobChange, JobId, Recipients, SecretValue,
     StepExit, StepRecord, Window,
 };
 
+use crate::environments::{NOW, after, run};
 use crate::make;
-use crate::setups::{NOW, after, run};
 
 const JOB: JobId = JobId(1);
 
@@ -140,7 +140,7 @@ fn is_stopping(state: &State) -> bool {
 fn nothing_of_it_enters_a_log_that_older_masters_read() {
     for (name, command) in commands() {
         let since = if name.ends_with("Update") {
-            berth_types::rules::REQUESTS_SINCE
+            berth_types::job_rules::REQUESTS_SINCE
         } else {
             RELEASE_0_3
         };
@@ -199,7 +199,7 @@ fn a_step_s_timeout_is_stored_only_once_all_masters_know_it() {
         ..StepExit::of_signal(15)
     };
     let command = order(JobChange::EndStep("one".into(), exit));
-    assert_eq!(command.since(), berth_types::rules::GUARANTEES_SINCE);
+    assert_eq!(command.since(), berth_types::job_rules::GUARANTEES_SINCE);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn a_job_ends_by_its_deadline_or_does_not_start() {
             let batch = Arc::make_mut(spec.batch.get_or_insert_default());
             (batch.deadline_ms, batch.min_time_ms) = (NOW + left_ms, min_time_ms);
         }
-        assert_eq!(submission.since(), berth_types::rules::REQUESTS_SINCE);
+        assert_eq!(submission.since(), berth_types::job_rules::REQUESTS_SINCE);
         let mut state = after(CLUSTER_VERSION, [node(), submission]);
         let expire = Command::ExpireAttempt {
             job: JOB,

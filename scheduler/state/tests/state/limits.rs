@@ -118,7 +118,7 @@ macro_rules! released {
 fn other_limits_are_those_of_the_releases() {
     use berth_state::apply::*;
     use berth_state::{KEY_WINDOW_MS, MAX_KEYS};
-    use berth_types::{admission, identity, node, queue, rollout, supply};
+    use berth_types::{admission, identity, job_inputs, node, queue, rollout};
 
     let limits: &[(&str, u64, u64)] = &released![
         MAX_ARTIFACTS = 8,
@@ -148,8 +148,8 @@ fn other_limits_are_those_of_the_releases() {
         node::MAX_NODE_TEXT_BYTES = 32 * 1024,
         queue::MAX_WEIGHT = 1_000_000,
         rollout::MAX_ARTIFACT_BYTES = 256 << 10,
-        supply::MAX_SOURCE_BYTES = 400,
-        supply::MAX_STORED_DATASETS = 64,
+        job_inputs::MAX_SOURCE_BYTES = 400,
+        job_inputs::MAX_STORED_DATASETS = 64,
     ];
     for (name, now, released) in limits {
         assert_eq!(

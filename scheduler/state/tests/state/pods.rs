@@ -2,12 +2,12 @@
 
 use berth_state::command::CLUSTER_VERSION;
 use berth_state::{Command, State, codec, query};
+use berth_types::job_rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::pods::*;
-use berth_types::rules::{RELEASE_0_3, RELEASE_0_5, REQUESTS_SINCE};
 use berth_types::{Epoch, JobId, JobSpec, JobState, NodeId, Rank, TaskKey};
 
+use crate::environments::{NOW, after};
 use crate::make;
-use crate::setups::{NOW, after};
 
 const JOB: JobId = JobId(1);
 const NODE: NodeId = NodeId(1);

@@ -13,8 +13,8 @@ use berth_types::{
 };
 use proptest::prelude::*;
 
+use crate::environments::{NOW, after, run};
 use crate::make;
-use crate::setups::{NOW, after, run};
 
 pub(crate) fn commands() -> [(&'static str, Command); 3] {
     let script = SealedScript {

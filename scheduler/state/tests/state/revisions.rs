@@ -5,13 +5,13 @@ use std::sync::Arc;
 use berth_state::command::{CLUSTER_VERSION, JobOrder};
 use berth_state::{Command, State};
 use berth_types::array::READY_ELEMENTS;
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::{
     ArraySpec, Conditions, Dependency, Indices, JobChange, JobId, JobSpec, Revision, When,
 };
 
+use crate::environments::{NOW, after, run};
 use crate::make;
-use crate::setups::{NOW, after, run};
 
 pub(crate) fn commands() -> [(&'static str, Command); 2] {
     let revision = Revision {

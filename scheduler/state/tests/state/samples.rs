@@ -31,7 +31,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(copy_commands());
     all.extend(policy_commands());
     all.extend(speculate());
-    all.extend(crate::setups::commands());
+    all.extend(crate::environments::commands());
     all.push(crate::workflows::command());
     all.extend(crate::usage::commands());
     all.extend(crate::trials::commands());
@@ -42,7 +42,7 @@ pub(crate) fn commands() -> Vec<(&'static str, Command)> {
     all.extend(crate::services::commands());
     all.extend(crate::services::commands_of_version_18());
     all.extend(crate::regrouping::commands());
-    all.extend(crate::messages::commands());
+    all.extend(crate::notifications::commands());
     let now_ms = 1_700_000_000_000;
     all.push(("SetTime", Command::SetTime { now_ms }));
     let (job, epoch) = (JobId(300), Epoch(2));

@@ -51,7 +51,7 @@ use berth_types::{
 };
 
 use crate::make::{self, GIB};
-use crate::words::Words;
+use crate::script_args::Words;
 
 pub(crate) struct Script {
     pub(crate) state: State,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use berth_world::twin::Outcome;
+use berth_world::workload_sim::Outcome;
 
 use super::{history, job};
 use crate::input::InputError;

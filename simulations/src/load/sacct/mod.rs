@@ -20,7 +20,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use berth_world::twin::{End, Rigid};
+use berth_world::workload_sim::{End, Rigid};
 
 use self::layout::Layout;
 use self::row::{Fault, Row, shown};

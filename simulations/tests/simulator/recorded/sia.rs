@@ -1,7 +1,7 @@
 //! Sia's published setting, against what its authors' simulator measured.
 
 use berth_sim::reproduce::sia::{Case, cases, measure, per_job, setting};
-use berth_world::twin;
+use berth_world::workload_sim;
 
 use super::traces;
 
@@ -50,7 +50,7 @@ fn nobody_is_faster_than_a_job_alone() {
         {
             continue;
         }
-        let outcome = twin::alone(&setting(&case, &traces).expect("it can be read"));
+        let outcome = workload_sim::alone(&setting(&case, &traces).expect("it can be read"));
         let figures = outcome.figures("alone", &case.workload);
         assert_eq!(figures.completed, 160);
         assert!(

@@ -8,8 +8,8 @@ use berth_planner::policy::Policy;
 use berth_policy::Priors;
 use berth_policy::learned::{Artifact, Learned};
 use berth_scaling::random::Random;
-use berth_sim::experiment::habits::Habits;
-use berth_world::twin::{self, Guarantees, Outcome, Setting};
+use berth_sim::experiment::behaviour::Habits;
+use berth_world::workload_sim::{self, Guarantees, Outcome, Setting};
 
 use super::head;
 use crate::parallel::measured;
@@ -34,7 +34,7 @@ fn run(setting: &Setting, name: &str, artifact: &Artifact) -> anyhow::Result<Out
         }
         other => berth_baselines::by_name(other)?,
     };
-    let outcome = twin::run(setting, &mut *policy, &mut twin::unwatched)?;
+    let outcome = workload_sim::run(setting, &mut *policy, &mut workload_sim::unwatched)?;
     ensure!(
         outcome.unfinished == 0,
         "{name} left {} jobs waiting",
@@ -111,7 +111,7 @@ fn checked(recorded: &Recorded, days: &std::ops::Range<u64>, turn: usize) -> Set
         let spec = std::sync::Arc::make_mut(&mut job.spec);
         spec.user.clone_from(&spec.queue);
         spec.priority = i32::from(random.share() < 0.1);
-        if let twin::Truth::Rigid(rigid) = job.truth
+        if let workload_sim::Truth::Rigid(rigid) = job.truth
             && random.share() < 0.7
         {
             spec.time_limit_ms = 2 * rigid.run_ms + 600_000;

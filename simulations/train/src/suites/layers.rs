@@ -7,7 +7,7 @@ use berth_planner::policy::Policy;
 use berth_policy::Priors;
 use berth_policy::learned::{Artifact, Learned};
 use berth_sim::experiment::workload::by_name;
-use berth_world::twin::Setting;
+use berth_world::workload_sim::Setting;
 
 use super::weeks::{self, Hardware};
 use super::{head, ratio};

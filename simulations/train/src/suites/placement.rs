@@ -8,7 +8,7 @@ use berth_policy::Priors;
 use berth_policy::learned::placement::features::{COUNT, NAMES};
 use berth_policy::learned::{Artifact, Learned, Network, Placement};
 use berth_sim::load::outages::OutageTrace;
-use berth_world::twin::{self, Cluster, Setting};
+use berth_world::workload_sim::{self, Cluster, Setting};
 
 use super::weeks::{self, Hardware, WEEKS};
 use super::{head, ratio};
@@ -274,10 +274,10 @@ fn interruptions(artifact: &Artifact, threads: usize) -> anyhow::Result<String> 
         let mut setting = mixed::plain(cluster, jobs.collect(), draw as u64);
         outages.apply(&mut setting);
         let restarts = |placement| -> anyhow::Result<f64> {
-            let outcome = twin::run(
+            let outcome = workload_sim::run(
                 &setting,
                 &mut learned(artifact, placement),
-                &mut twin::unwatched,
+                &mut workload_sim::unwatched,
             )?;
             Ok((outcome.starts - outcome.evictions) as f64 - count as f64)
         };

@@ -9,9 +9,9 @@ use berth_planner::policy::Policy;
 use berth_policy::Priors;
 use berth_policy::learned::{Artifact, Learned};
 use berth_scaling::random::Random;
-use berth_sim::experiment::habits::{Habits, TimeLimits};
+use berth_sim::experiment::behaviour::{Habits, TimeLimits};
 use berth_sim::experiment::waits::{WaitSummary, Waits};
-use berth_world::twin::{self, Guarantees, Setting, TraceJob, Truth};
+use berth_world::workload_sim::{self, Guarantees, Setting, TraceJob, Truth};
 
 use super::head;
 use super::weeks::{self, Hardware};
@@ -171,13 +171,13 @@ fn run(
         "learned" => Box::new(Learned::of(artifact, Priors::default())),
         other => berth_baselines::by_name(other)?,
     };
-    let outcome = twin::run(
+    let outcome = workload_sim::run(
         &Setting {
             guarantees,
             ..setting.clone()
         },
         &mut *policy,
-        &mut twin::unwatched,
+        &mut workload_sim::unwatched,
     )?;
     let figures = outcome.figures(name, "");
     ensure!(
@@ -187,7 +187,7 @@ fn run(
     );
     for (job, ran) in setting.trace.jobs.iter().zip(&outcome.jobs) {
         // A job that saves only on its own schedule is stopped just after a save, and repeats those seconds.
-        let stops = if job.spec.labels.contains_key(twin::OWN_SCHEDULE) {
+        let stops = if job.spec.labels.contains_key(workload_sim::OWN_SCHEDULE) {
             ran.restarts
         } else {
             0

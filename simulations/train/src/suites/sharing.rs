@@ -6,7 +6,7 @@ use std::sync::Arc;
 use berth_policy::learned::Artifact;
 use berth_sim::load::interference;
 use berth_types::{DEFAULT_QUEUE, Sharing};
-use berth_world::twin::Setting;
+use berth_world::workload_sim::Setting;
 
 use super::{cell, head};
 use crate::parallel::measured;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_sim::load::speeds::SpeedTable;
-use berth_world::twin::{Setting, family};
+use berth_world::workload_sim::{Setting, family};
 
 use crate::mixed;
 use crate::recorded::{PHILLY, VENUS};

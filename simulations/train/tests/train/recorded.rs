@@ -10,7 +10,7 @@ use berth_train::filling::Filling;
 use berth_train::lessons::{Course, Lesson};
 use berth_train::rollout::{Times, rollout};
 use berth_train::workloads::{Library, traces};
-use berth_world::twin::Faults;
+use berth_world::workload_sim::Faults;
 
 /// Lessons that are looked at.
 const LESSONS: u64 = 12;

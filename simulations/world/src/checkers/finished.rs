@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_state::FinishedJob;
 use berth_types::{AttemptEnd, Epoch, JobId, Outcome, PastAttempt, Rank, TaskKey};
 
-use super::{Checked, order};
+use super::{Checked, dependencies};
 use crate::machine::Machine;
 use crate::report::Violation;
 use crate::workload::{Ending, PlannedJob, REQUEUE_CODE};
@@ -76,9 +76,9 @@ impl Finished {
             let array = done.job.element.map(|element| element.array);
             let asked = cancel_asked(done.job.id) || array.is_some_and(&cancel_asked);
             let kept = match done.job.array.is_some() {
-                true => order::is_sum(done, &self.by_job),
+                true => dependencies::is_sum(done, &self.by_job),
                 false => {
-                    let given_up = || order::is_given_up(done, &self.by_job);
+                    let given_up = || dependencies::is_given_up(done, &self.by_job);
                     may_end_so(&plan, done, asked)
                         || done.outcome == Outcome::Cancelled && given_up()
                 }

@@ -4,24 +4,25 @@
 //! | --- | --- |
 //! | [`submissions`] | an acknowledged job is never lost, a key never makes two jobs, reads never go back |
 //! | [`leaders`] | one leader per term |
-//! | [`prefix`] | masters apply the same entries and reach the same state |
+//! | [`replication`] | masters apply the same entries and reach the same state |
 //! | [`events`] | masters publish the same events, once each |
 //! | [`invariants`] | the replicated state's own invariants hold |
 //! | [`epochs`] | epochs only grow, a finished job stays finished, a cancelled one never starts again |
 //! | [`exits`] | an exit is recorded once and truly, and forgotten only then |
 //! | [`gangs`] | a gang is placed whole |
 //! | [`generations`] | two generations never both count |
-//! | [`copies`] | a task starts once; two copies only across isolation; `fence` and `wait` jobs never |
+//! | [`duplicates`] | a task starts once; two copies only across isolation; `fence` and `wait` jobs never |
 //! | [`devices`] | no GPU and no port is used twice |
 //! | [`tombstones`] | only a committed decision, or the lease, stops a task |
 //! | [`finished`] | a job's end is what its processes did |
-//! | [`order`] | a job starts after those that it waits for; an array ends as its elements |
+//! | [`dependencies`] | a job starts after those that it waits for; an array ends as its elements |
 //! | [`workflows`] | a workflow is accepted whole or not at all |
 //! | [`steps`] | no outage ends a step; its start, input, signals, output and exit arrive once |
 //! | [`leaks`] | when all is over, nothing is held |
 
-pub(crate) mod copies;
+pub(crate) mod dependencies;
 pub(crate) mod devices;
+pub(crate) mod duplicates;
 pub(crate) mod epochs;
 pub(crate) mod events;
 pub(crate) mod exits;
@@ -31,8 +32,7 @@ pub(crate) mod generations;
 pub(crate) mod invariants;
 pub(crate) mod leaders;
 pub(crate) mod leaks;
-pub(crate) mod order;
-pub(crate) mod prefix;
+pub(crate) mod replication;
 pub(crate) mod steps;
 pub(crate) mod submissions;
 pub(crate) mod tombstones;
@@ -52,15 +52,15 @@ pub(crate) type Checked = Result<(), Violation>;
 pub(crate) struct Checkers {
     pub(crate) submissions: submissions::Submissions,
     pub(crate) leaders: leaders::Leaders,
-    pub(crate) prefix: prefix::Prefix,
+    pub(crate) prefix: replication::Prefix,
     pub(crate) events: events::Events,
     pub(crate) epochs: epochs::Epochs,
     pub(crate) exits: exits::Exits,
     pub(crate) generations: generations::Generations,
-    pub(crate) copies: copies::Copies,
+    pub(crate) copies: duplicates::Copies,
     pub(crate) tombstones: tombstones::Tombstones,
     pub(crate) finished: finished::Finished,
-    pub(crate) order: order::Order,
+    pub(crate) order: dependencies::Order,
     pub(crate) workflows: workflows::Workflows,
 }
 

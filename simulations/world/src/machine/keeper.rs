@@ -8,7 +8,7 @@ use berth_agent_protocol::LaunchTask;
 use berth_types::{TaskExit, TaskKey};
 
 use super::process::Process;
-use crate::dice::Dice;
+use crate::rng::Dice;
 use crate::workload::Workload;
 
 /// What became of a request to start a task.

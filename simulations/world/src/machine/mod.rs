@@ -11,7 +11,7 @@ use std::sync::Arc;
 use berth_agent_core::{AgentCore, Fence, KnownMasters, Route};
 use berth_types::{CheckpointKey, CopyStore, MasterInfo, NodeSpec, TaskKey};
 
-use crate::host::Host;
+use crate::master_host::Host;
 pub(crate) use keeper::{Keeper, Now, Spawned};
 pub(crate) use process::{COPY, Process};
 

@@ -6,7 +6,7 @@ use berth_agent_core::{Prepared, ReportedCheckpoint, StopSignal};
 use berth_agent_protocol::LaunchTask;
 use berth_types::{CheckpointFile, TaskKey};
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 use crate::workload::{Behaviour, Ending, STEP_MS};
 use crate::world::resizing::Part;
 

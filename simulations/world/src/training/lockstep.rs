@@ -1,12 +1,12 @@
 //! Even ranks with even noise, slowed down from one step to the next. Ranks cannot tell the exchange of gradients from
 //! waiting for others, as with NCCL.
 
-use berth_replica::pace::Cause;
+use berth_replica::stragglers::Cause;
 use berth_types::{HostLoad, StepTimes};
 
 use super::{Training, Trouble};
-use crate::dice::Dice;
-use crate::number::{exp, exponential, normal, unit};
+use crate::math::{exp, exponential, normal, unit};
+use crate::rng::Dice;
 
 /// Samples of a rank in each step.
 const SAMPLES: f64 = 64.0;

@@ -5,18 +5,18 @@
 //!
 //! - `lockstep`: even ranks with even noise, slowed down from one step to the next;
 //! - `ragged`: uneven ranks and batches, hiccups, pauses, busy hosts, trouble that comes and goes;
-//! - [`staged`]: the stages of a pipeline, sequences of uneven length, garbage collected;
-//! - [`routed`]: experts that are more or less popular, and long exchanges. Written when the rules were done, and not looked
+//! - [`pipeline`]: the stages of a pipeline, sequences of uneven length, garbage collected;
+//! - [`moe`]: experts that are more or less popular, and long exchanges. Written when the rules were done, and not looked
 //!   at for them;
 //! - [`trial`]: one gang watched, and cured, from start to end.
 
 pub mod lockstep;
+pub mod moe;
+pub mod pipeline;
 pub mod ragged;
-pub mod routed;
-pub mod staged;
 pub mod trial;
 
-use berth_replica::pace::Cause;
+use berth_replica::stragglers::Cause;
 use berth_types::{HostLoad, StepTimes};
 
 pub use trial::{Score, Trials, Worth};

@@ -1,12 +1,12 @@
 //! Uneven ranks and batches, hiccups, pauses, busy hosts, and trouble that comes and goes. Ranks know what moving their own
 //! data takes, and wait for others outside of it.
 
-use berth_replica::pace::Cause;
+use berth_replica::stragglers::Cause;
 use berth_types::{HostLoad, StepTimes};
 
 use super::{Training, Trouble};
-use crate::dice::Dice;
-use crate::number::{exponential, normal, unit};
+use crate::math::{exponential, normal, unit};
+use crate::rng::Dice;
 
 /// Ranks on one node.
 const PER_NODE: usize = 8;

@@ -2,15 +2,15 @@
 
 use std::ops::AddAssign;
 
-use berth_replica::pace::{Cause, Change, Cure, Gang, Offer, Thresholds};
+use berth_replica::stragglers::{Cause, Change, Cure, Gang, Offer, Thresholds};
 
 use super::lockstep::Lockstep;
+use super::moe::Routed;
+use super::pipeline::Staged;
 use super::ragged::Ragged;
-use super::routed::Routed;
-use super::staged::Staged;
 use super::{Training, Trouble};
-use crate::dice::Dice;
-use crate::number::{exponential, unit};
+use crate::math::{exponential, unit};
+use crate::rng::Dice;
 
 /// Ranks of each gang.
 pub const RANKS: usize = 64;

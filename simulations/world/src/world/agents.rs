@@ -7,9 +7,9 @@ use berth_agent_protocol::LaunchTask;
 use berth_types::{CheckpointKey, CheckpointRecord, CopyOrder, HealthCheck, JobId, Rank};
 
 use super::{EPOCH_MS, Event, PowerOn, World};
-use crate::chronicle::Actor;
 use crate::client::{Operation, Purpose};
 use crate::digest::Digest;
+use crate::event_log::Actor;
 use crate::machine::{Keeper, Machine, MachineBoot};
 use crate::report::Violation;
 use crate::stream::Frame;

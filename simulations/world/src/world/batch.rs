@@ -10,7 +10,7 @@ use berth_types::{
 };
 
 use super::World;
-use crate::dice::Dice;
+use crate::rng::Dice;
 use crate::workload::{Behaviour, QUEUES, Workload};
 
 /// Some jobs of a fifth of the seeds become scripts, and others name several queues.
@@ -52,7 +52,7 @@ pub(super) fn vary(load: &mut Workload, nodes: &mut [NodeSpec], seed: u64) {
             restart: job.spec.restart.clone(),
             grace_ms: job.spec.grace_ms,
             batch: Some(Arc::new(Batch {
-                parcel: berth_state::parcel::join(
+                parcel: berth_state::script_payload::join(
                     [3, number % 3]
                         .map(|piece| SecretValue(format!("\0piece {piece}").into()))
                         .into(),

@@ -7,9 +7,9 @@ use berth_api::{Request, Response};
 use berth_types::{Dependency, Drain, ErrorKind, HealthOrder, JobFilter, JobId, JobSpec};
 
 use super::{EPOCH_MS, Event, World};
-use crate::chronicle::Actor;
 use crate::client::{Call, Operation, Purpose};
-use crate::host::{Caller, Realm};
+use crate::event_log::Actor;
+use crate::master_host::{Caller, Realm};
 use crate::network::Place;
 use crate::report::Violation;
 use crate::workload::condition;

@@ -8,8 +8,8 @@ use berth_state::FinishedJob;
 use berth_types::{MasterId, TaskKey};
 use bytes::Bytes;
 
-use crate::host::Caller;
 use crate::machine::MachineBoot;
+use crate::master_host::Caller;
 use crate::options::FaultKind;
 use crate::stream::Frame;
 

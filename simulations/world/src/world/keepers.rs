@@ -4,7 +4,7 @@ use berth_agent_core::{Effect, Input, StopSignal, TaskMessage};
 use berth_types::{TaskKey, TaskProgress};
 
 use super::{EPOCH_MS, Event, PowerOn, World};
-use crate::chronicle::Actor;
+use crate::event_log::Actor;
 use crate::machine::{Keeper, MachineBoot, Now, Process, Spawned, TrueEnd};
 use crate::workload::STEP_MS;
 

@@ -8,10 +8,10 @@ use berth_types::{MasterId, MasterInfo};
 use bytes::Bytes;
 
 use super::{EPOCH_MS, Event, HostBoot, World};
-use crate::chronicle::Actor;
 use crate::digest::Digest;
-use crate::garbage::Garbage;
-use crate::host::{Doom, Host, Realm};
+use crate::event_log::Actor;
+use crate::garbage_policy::Garbage;
+use crate::master_host::{Doom, Host, Realm};
 use crate::pairing::Pairing;
 use crate::report::Violation;
 use crate::stream::{Frame, Stream};

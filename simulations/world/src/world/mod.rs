@@ -3,9 +3,9 @@
 //! ```text
 //! calendar --event--> masters.rs (replica steps, effects)   peers.rs (messages between masters, history)
 //!                     streams.rs (agents' connections)      agents.rs (agent steps, keeper, processes)
-//!                     clients.rs (calls and oracle)         nemesis.rs (faults)   heal.rs (phase 2)
-//!                     contact.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
-//!                     services.rs (services and their gateway), messages.rs (messages and figures), pods.rs (bridges)
+//!                     clients.rs (calls and oracle)         faults.rs (faults)   liveness.rs (phase 2)
+//!                     discovery.rs (who knows the masters)   workflows.rs (jobs that are submitted together)
+//!                     services.rs (services and their gateway), notifications.rs (messages and figures), pods.rs (bridges)
 //!                     steps.rs (steps in running jobs)
 //!                     operations.rs (changes of masters, interruptions)   pool.rs (a provider)   restore.rs (backups)
 //! ```
@@ -13,13 +13,13 @@
 pub(crate) mod agents;
 mod batch;
 mod clients;
-mod contact;
+mod discovery;
 mod event;
-mod heal;
+mod faults;
 mod keepers;
+mod liveness;
 mod masters;
-mod messages;
-mod nemesis;
+mod notifications;
 mod operations;
 mod peers;
 mod pods;
@@ -44,21 +44,21 @@ use berth_state::State;
 use berth_types::MasterId;
 
 use crate::PolicyMaker;
-use crate::calendar::Calendar;
 use crate::checkers::Checkers;
-use crate::chronicle::{Actor, Chronicle};
 use crate::client::Client;
-use crate::dice::Dice;
-use crate::host::{Host, Realm};
+use crate::event_log::{Actor, Chronicle};
+use crate::event_queue::Calendar;
 use crate::machine::Machine;
+use crate::master_host::{Host, Realm};
 use crate::network::Network;
 use crate::options::{FaultKind, Options};
 use crate::report::{SeedReport, Violation};
+use crate::rng::Dice;
 use crate::stream::Streams;
 use crate::workload::Workload;
 
 pub(crate) use event::{Event, HostBoot, PowerOn, Relief};
-use heal::Healing;
+use liveness::Healing;
 pub use replay::{FullLane, Latency, full_lane};
 
 /// Virtual time 0 as a date: all clocks of the world count from here.
@@ -129,7 +129,7 @@ pub(crate) struct World<'p> {
     pub(crate) replay: Option<replay::Replay>,
     /// In front of the services, if there are any.
     pub(crate) gateway: services::Gateway,
-    pub(crate) sender: messages::Sender,
+    pub(crate) sender: notifications::Sender,
     pub(crate) pods: pods::Pods,
     pub(crate) steps: steps::Steps,
     /// The first broken promise.

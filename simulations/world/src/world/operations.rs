@@ -5,9 +5,9 @@ use berth_state::command::RELEASE_0_5;
 
 use super::setup::master_id;
 use super::{Event, World};
-use crate::chronicle::Actor;
 use crate::client::Operation;
-use crate::host::{Host, Realm};
+use crate::event_log::Actor;
+use crate::master_host::{Host, Realm};
 use crate::options::FaultKind;
 use crate::report::Violation;
 

@@ -5,8 +5,8 @@ use berth_state::FinishedJob;
 use berth_types::MasterId;
 
 use super::{Event, HostBoot, World};
-use crate::chronicle::Actor;
-use crate::host::{Host, Realm};
+use crate::event_log::Actor;
+use crate::master_host::{Host, Realm};
 use crate::network::Place;
 use crate::report::Violation;
 

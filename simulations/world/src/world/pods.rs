@@ -12,11 +12,11 @@ use serde_json::json;
 
 use super::{EPOCH_MS, Event, LOOK_MS, World};
 use crate::checkers::Checked;
-use crate::chronicle::Actor;
 use crate::client::{Client, Purpose};
-use crate::dice::Dice;
+use crate::event_log::Actor;
 use crate::kubernetes::{Gang, Kubernetes, OVERDUE, STUCK, text};
 use crate::report::Violation;
+use crate::rng::Dice;
 use crate::workload::QUEUES;
 
 const GANGS: usize = 6;

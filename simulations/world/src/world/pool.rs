@@ -9,9 +9,9 @@ use berth_replica::{GIVEN_BACK, Input, PoolConfig, ProviderRequest};
 
 use super::operations::FINISHES;
 use super::{Event, HostBoot, World};
-use crate::chronicle::Actor;
-use crate::host::Realm;
+use crate::event_log::Actor;
 use crate::machine::{Keeper, Machine};
+use crate::master_host::Realm;
 use crate::options::FaultKind;
 use crate::report::Violation;
 

@@ -11,8 +11,8 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{Event, LOOK_MS, World};
 use crate::client::{Client, Purpose};
-use crate::dice::Dice;
 use crate::network::Place;
+use crate::rng::Dice;
 use crate::workload::{Ending, PlannedJob, Workload, large_job, machine};
 use crate::{FaultKind, Latency, Options};
 

@@ -18,10 +18,12 @@ use crate::disk::DiskSpeed;
 use crate::machine::Machine;
 use crate::network::NetworkRates;
 use crate::options::{LocalDelays, Options, PolicyRates};
-use crate::twin::lane;
-use crate::twin::run_digest::RunDigest;
-use crate::twin::{End, Faults, Overhead, Rounds, Scaling, Setting, TraceJob, Truth, TwinError};
 use crate::workload::{Behaviour, Ending, PlannedJob, Workload};
+use crate::workload_sim::direct_log;
+use crate::workload_sim::run_digest::RunDigest;
+use crate::workload_sim::{
+    End, Faults, Overhead, Rounds, Scaling, Setting, TraceJob, Truth, TwinError,
+};
 
 /// Time for masters to elect a leader.
 const FIRST_AGENT_MS: u64 = 5_000;
@@ -52,7 +54,7 @@ pub struct Latency {
 pub struct FullLane {
     /// Submission, first start and end of each job by the masters' account, from the trace's begin, in its order.
     pub jobs: Vec<(u64, u64, u64)>,
-    /// Hash of what was done; see [`Outcome::hash`](crate::twin::Outcome::hash).
+    /// Hash of what was done; see [`Outcome::hash`](crate::workload_sim::Outcome::hash).
     pub hash: u64,
 }
 
@@ -290,7 +292,7 @@ impl World<'_> {
     }
 
     fn add_machine(&mut self, number: usize, spec: &NodeSpec) {
-        let spec = (*lane::offer(spec)).clone();
+        let spec = (*direct_log::offer(spec)).clone();
         let incarnation = self.fates.machine.bits() | 1;
         let machine = Machine::new(number, spec, self.options.masters, 0, incarnation);
         let boot = machine.boot;

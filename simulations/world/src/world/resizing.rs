@@ -12,8 +12,8 @@ use berth_types::{
 
 use super::World;
 use super::event::{Event, PowerOn};
-use crate::dice::Dice;
 use crate::machine::{MachineBoot, Process};
+use crate::rng::Dice;
 use crate::workload::{Behaviour, Ending, PlannedJob, QUEUES, Workload};
 
 /// How often such a process looks at what it was told.

@@ -9,9 +9,9 @@ use berth_state::{DEFAULT_BUMP, State};
 
 use super::setup::master_id;
 use super::{Event, World};
-use crate::chronicle::Actor;
 use crate::disk::Disk;
-use crate::host::{Host, Realm};
+use crate::event_log::Actor;
+use crate::master_host::{Host, Realm};
 
 /// Nothing that the old masters sent is in flight after this.
 const OUTAGE_MS: u64 = 3_500;

@@ -15,9 +15,9 @@ use berth_types::{
 use super::{Event, World};
 use crate::checkers::Checked;
 use crate::client::{Client, Purpose};
-use crate::dice::Dice;
 use crate::machine::MachineBoot;
 use crate::report::Violation;
+use crate::rng::Dice;
 use crate::workload::{Behaviour, Ending, PlannedJob, QUEUES};
 
 /// Versions that are submitted, of two names.

@@ -9,16 +9,16 @@ use berth_types::{MasterId, NodeSpec};
 
 use super::{Counts, Event, Fates, LOOK_MS, PowerOn, World};
 use crate::PolicyMaker;
-use crate::calendar::Calendar;
 use crate::checkers::Checkers;
-use crate::chronicle::Chronicle;
 use crate::client::Client;
-use crate::dice::Dice;
 use crate::disk::Disk;
-use crate::host::{Host, Realm};
+use crate::event_log::Chronicle;
+use crate::event_queue::Calendar;
 use crate::machine::Machine;
+use crate::master_host::{Host, Realm};
 use crate::network::Network;
 use crate::options::Options;
+use crate::rng::Dice;
 use crate::stream::Streams;
 use crate::workload::{self, Workload};
 

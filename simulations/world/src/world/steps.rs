@@ -1,24 +1,24 @@
 //! Callers that run steps in running jobs, with the real engine, links and hosts. Records go through the masters, and a connection
 //! lasts as long as the agent's stream to a leader that the caller reaches.
 
-mod wire;
+mod connection;
 
 use std::collections::BTreeMap;
 
 use berth_api::{Request, Response};
 use berth_step::engine::{Effect, Input, OnFailure, Spec, Step};
 use berth_step::link;
-use berth_types::rules::GUARANTEES_SINCE;
+use berth_types::job_rules::GUARANTEES_SINCE;
 use berth_types::{AttemptPhase, JobChange, StepExit, StepRecord, TaskKey};
 
 use super::{Event, World};
 use crate::checkers::{Checked, steps};
 use crate::client::{Client, Purpose};
-use crate::dice::Dice;
-use crate::host::Realm;
+use crate::master_host::Realm;
 use crate::network::Place;
 use crate::report::Violation;
-use wire::{NUDGE, Route, Wire};
+use crate::rng::Dice;
+use connection::{NUDGE, Route, Wire};
 
 const CALLERS: usize = 3;
 const TICK_MS: u64 = 50;

@@ -6,9 +6,9 @@ use berth_replica::Input;
 use berth_types::MasterInfo;
 
 use super::{Event, HostBoot, World};
-use crate::chronicle::Actor;
-use crate::host::Host;
+use crate::event_log::Actor;
 use crate::machine::MachineBoot;
+use crate::master_host::Host;
 use crate::network::Place;
 use crate::stream::{Frame, Stream};
 

@@ -6,7 +6,7 @@ use berth_types::{Amounts, Budget, NO_LIMIT, Qos, SiteConfig, Team};
 
 use super::World;
 use crate::client::Operation;
-use crate::dice::Dice;
+use crate::rng::Dice;
 use crate::workload::{QUEUES, draw_rules};
 
 /// Name, parent and member.

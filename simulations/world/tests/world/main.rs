@@ -1,4 +1,4 @@
 //! Simulated clusters: chaos from seeds, and the twin.
 
 mod seeds;
-mod twin;
+mod workload_sim;

@@ -7,9 +7,9 @@ use berth_types::team::EVERYBODY;
 use berth_types::{MemberOverride, Team, UsageLimits};
 
 use super::Importer;
-use super::files::{Files, NUMBER};
 use super::ledger::{Outcome, Pair, Pairs, is_any};
 use super::limits::{Subject, close, tighten};
+use super::parser::{Files, NUMBER};
 use crate::Refusal;
 
 /// The top of Slurm's tree, which has the limits of the Cluster line.
@@ -200,7 +200,7 @@ impl Importer<'_> {
         let edits = subject
             .pairs
             .0
-            .extract_if(.., |pair| pair.is(super::files::QOS_EDITS));
+            .extract_if(.., |pair| pair.is(super::parser::QOS_EDITS));
         for pair in list.into_iter().chain(edits) {
             let words = pair.words();
             let is_whole =

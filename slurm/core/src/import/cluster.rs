@@ -3,8 +3,8 @@
 use berth_types::Period;
 
 use super::Importer;
-use super::files::{Files, NUMBER, TIME};
 use super::ledger::{Outcome, Pair, Pairs, is_any};
+use super::parser::{Files, NUMBER, TIME};
 use crate::Refusal;
 
 pub(super) const ALL_PARTITIONS: &str = "all partitions";

@@ -3,8 +3,8 @@
 use berth_types::{Amounts, Budget, MILLI, UsageLimits};
 
 use super::Importer;
-use super::files::TIME;
 use super::ledger::{Outcome, Pair, Pairs, is_any};
+use super::parser::TIME;
 use crate::Refusal;
 use crate::partition::is_unlimited;
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_types::layout::FEATURES_LABEL;
 
 use super::cluster::ALL_PARTITIONS;
-use super::files::{Files, NODES};
 use super::ledger::{Outcome, Pair, Pairs, is_any};
+use super::parser::{Files, NODES};
 use super::{GPU_TYPE_LABEL, Importer, Node};
 use crate::Refusal;
 

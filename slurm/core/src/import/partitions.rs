@@ -7,9 +7,9 @@ use berth_types::{DEFAULT_QUEUE, QueueConfig, QueueState, QueueTerms};
 
 use super::Importer;
 use super::cluster::{ALL_PARTITIONS, NEEDS_ACCOUNTS, NEEDS_QOS, Preemption};
-use super::files::Files;
 use super::ledger::{Outcome, Pairs};
 use super::nodes::NodeSets;
+use super::parser::Files;
 use crate::{Refusal, partition};
 
 /// The cluster's keys that hold for partitions without their own.

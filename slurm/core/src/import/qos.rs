@@ -3,14 +3,14 @@
 use std::rc::Rc;
 
 use berth_types::Qos;
-use berth_types::allotment::USUAL_QOS;
 use berth_types::site::MAX_QOS_PRIORITY;
+use berth_types::slurm_env::USUAL_QOS;
 
 use super::Importer;
 use super::cluster::{NEEDS_QOS, Preemption};
-use super::files::{Files, NUMBER};
 use super::ledger::{Outcome, Pair, is_any};
 use super::limits::{PER_TEAM, Subject, close};
+use super::parser::{Files, NUMBER};
 use crate::Refusal;
 
 /// Flags whose loss allows nothing more.

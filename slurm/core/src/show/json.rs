@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use berth_types::allotment::CLUSTER_NAME;
+use berth_types::slurm_env::CLUSTER_NAME;
 use berth_types::{Indices, StepRecord, TaskPlacement, hostlist};
 use serde_json::{Map, Value, json};
 
 use super::Site;
-use super::blanks::filled;
+use super::json_defaults::filled;
 use super::nodes::{Cluster, Node, Partition};
 use super::rows::{Row, step_state};
 use super::sacct::Entry;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_types::script::{DEADLINE_REASON, EPILOG_REASON, SCRIPT_STEP};
+use berth_types::slurm_job::{DEADLINE_REASON, EPILOG_REASON, SCRIPT_STEP};
 use berth_types::{
     AttemptEnd, AttemptPhase, GroupSpec, Indices, JobId, JobState, JobView, NodeId, Outcome,
     StepExit, StepRecord, hostlist,

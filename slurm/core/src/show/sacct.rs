@@ -1,7 +1,7 @@
 //! `sacct` and `sstat`.
 
-use berth_job::moment::Nearest;
-use berth_types::script::SCRIPT_STEP;
+use berth_job::timestamp::Nearest;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{AttemptEnd, HostUsage, StepRecord, hostlist};
 
 use super::rows::{Row, step_state};

@@ -1,12 +1,12 @@
 //! `scontrol show`.
 
-use berth_types::allotment::CLUSTER_NAME;
 use berth_types::array::MAX_ELEMENTS;
+use berth_types::slurm_env::CLUSTER_NAME;
 use berth_types::{Isolation, IsolationKind, MILLI, NodeState, SiteConfig, hostlist};
 
 use super::Site;
-use super::facts::NULL;
 use super::format::record;
+use super::job_fields::NULL;
 use super::nodes::{Cluster, Node, Partition};
 use super::rows::Row;
 use super::select::Selection;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_types::{NodeState, hostlist};
 
-use super::facts::NULL;
+use super::job_fields::NULL;
 use super::nodes::{Cluster, Node, Partition};
 use super::units::{or, short_span, span};
 use super::{Site, format};
@@ -221,9 +221,13 @@ pub(super) fn value(
         ("CPUs" | "Sockets", _) => least(|node| node.cpus().into()),
         ("SocketCoreThread", _) => least(|node| node.cpus().into()) + ":1:1",
         ("Memory", _) => least(|node| node.view.spec.mem_bytes >> 20),
-        ("Disk", _) => {
-            least(|node| node.view.spec.counted.get(berth_types::counted::SCRATCH) >> 20)
-        }
+        ("Disk", _) => least(|node| {
+            node.view
+                .spec
+                .counted
+                .get(berth_types::custom_resources::SCRATCH)
+                >> 20
+        }),
         ("AllocMem", _) => least(|node| node.view.used_mem_bytes >> 20),
         ("Version", _) => crate::VERSION.to_owned(),
         ("NodeHost", Some(node)) => node.name().to_owned(),

@@ -2,10 +2,10 @@
 
 use std::cell::RefCell;
 
-use berth_types::script::SCRIPT_STEP;
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{JobBrief, JobView, StepRecord, hostlist};
 
-use super::facts::NULL;
+use super::job_fields::NULL;
 use super::rows::{Row, step_state};
 use super::select::Selection;
 use super::units::short_span;

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use berth_job::moment::Nearest;
-use berth_types::allotment::CLUSTER_NAME;
+use berth_job::timestamp::Nearest;
+use berth_types::slurm_env::CLUSTER_NAME;
 use berth_types::{SiteConfig, TeamUsage};
 
 use super::teams::{Association, passes, tree};

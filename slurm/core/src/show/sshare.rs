@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_types::allotment::CLUSTER_NAME;
+use berth_types::slurm_env::CLUSTER_NAME;
 use berth_types::{QueueView, SiteConfig, Team, TeamView};
 
 use super::teams::{Association, associations, passes};

@@ -1,7 +1,7 @@
 //! What each task of a step runs, sees and is told, once the step has its nodes.
 
-use berth_types::allotment::runs;
-use berth_types::pattern::Placeholders;
+use berth_types::output_pattern::Placeholders;
+use berth_types::slurm_env::runs;
 use berth_types::{Indices, hostlist};
 
 use super::{Part, count};

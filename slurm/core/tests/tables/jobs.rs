@@ -7,8 +7,8 @@ use berth_slurm::options::Options;
 use berth_slurm::show::rows::rows;
 use berth_slurm::show::select::Selection;
 use berth_slurm::show::{Site, sacct, scontrol};
-use berth_slurm::{ignored, signal, step};
-use berth_types::allotment::Component;
+use berth_slurm::{signal, step, warnings};
+use berth_types::slurm_env::Component;
 use berth_types::{
     ArrayView, Attempt, AttemptPhase, Element, Epoch, JobId, JobSpec, JobState, JobView, MILLI,
     StepRecord,
@@ -81,7 +81,7 @@ fn a_job_holds_the_gpus_that_it_asks_for_or_gets_a_warning() {
     ] {
         let spec = on_two_nodes(line);
         assert_eq!(spec.gpus_of(&spec.groups[0], 2), gpus, "{line}");
-        assert_eq!(ignored::of_gpus(&spec).len(), warnings, "{line}");
+        assert_eq!(warnings::of_gpus(&spec).len(), warnings, "{line}");
     }
 }
 

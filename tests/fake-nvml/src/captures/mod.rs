@@ -2,7 +2,7 @@
 //!
 //! A capture is one moment, so its readings stay as they are. What it gives as `N/A` is not supported.
 
-mod query;
+mod nvidia_smi;
 mod report;
 mod tree;
 
@@ -14,9 +14,9 @@ pub fn read(text: &str) -> Option<Result<Scenario, String>> {
     if text.starts_with('{') {
         Some(report::scenario(text))
     } else if text.starts_with('<') {
-        Some(tree::of_xml(text).and_then(|log| query::scenario(&log, "")))
+        Some(tree::of_xml(text).and_then(|log| nvidia_smi::scenario(&log, "")))
     } else {
         let (_, log) = text.split_once("==NVSMI LOG==")?;
-        Some(query::scenario(&tree::of_text(log), text))
+        Some(nvidia_smi::scenario(&tree::of_text(log), text))
     }
 }

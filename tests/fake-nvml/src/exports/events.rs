@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nvml_wrapper_sys::bindings as c;
 
 use super::{INVALID, OK, ask, handle, put};
-use crate::scene::{self, Scene};
+use crate::playback::{self, Scene};
 
 /// How often a waiting call looks whether an event is due.
 const LOOK: Duration = Duration::from_millis(50);
@@ -50,7 +50,7 @@ impl Inner {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlEventSetCreate(out: *mut c::nvmlEventSet_t) -> c::nvmlReturn_t {
-    let answer = scene::enter("nvmlEventSetCreate").map(|scene| {
+    let answer = playback::enter("nvmlEventSetCreate").map(|scene| {
         let inner = Inner {
             gpus: BTreeSet::new(),
             run: Some(scene.start),
@@ -114,7 +114,7 @@ pub unsafe extern "C" fn nvmlEventSetWait_v2(
     };
     let end = Instant::now() + Duration::from_millis(timeout_ms.into());
     loop {
-        let scene = match scene::enter("nvmlEventSetWait_v2") {
+        let scene = match playback::enter("nvmlEventSetWait_v2") {
             Ok(scene) => scene,
             Err(code) => return code,
         };

@@ -5,8 +5,8 @@ use std::ffi::c_uint;
 use nvml_wrapper_sys::bindings as c;
 
 use super::{INVALID, NOT_SUPPORTED, ask, pci, pci_at, put, value};
+use crate::playback::{self, Scene};
 use crate::scenario::{Gpu, Nvlink};
-use crate::scene::{self, Scene};
 
 /// The bus of the switch that all links with `switch` lead to.
 const SWITCH_BUS: u32 = 0xc0;
@@ -109,7 +109,7 @@ pub unsafe extern "C" fn nvmlDeviceGetTopologyCommonAncestor(
 ) -> c::nvmlReturn_t {
     let call = "nvmlDeviceGetTopologyCommonAncestor";
     let numa = |device| ask(call, device, |_, _, gpu| Ok(gpu.numa));
-    let answer = scene::enter(call).and_then(|_| match (numa(one)?, numa(other)?) {
+    let answer = playback::enter(call).and_then(|_| match (numa(one)?, numa(other)?) {
         (Some(a), Some(b)) if a != b => Ok(c::nvmlGpuLevel_enum_NVML_TOPOLOGY_SYSTEM),
         _ => Ok(c::nvmlGpuLevel_enum_NVML_TOPOLOGY_HOSTBRIDGE),
     });
@@ -131,7 +131,7 @@ pub unsafe extern "C" fn nvmlDeviceGetP2PStatus(
             Ok((index, gpu.nvlink.clone()))
         })
     };
-    let answer = scene::enter(call).and_then(|_| {
+    let answer = playback::enter(call).and_then(|_| {
         let ((_, a), (b, other)) = (links(one)?, links(other)?);
         let joined = match (a, other) {
             (Some(a), Some(other)) => a.switch && other.switch || a.peers.contains(&b),

@@ -19,8 +19,8 @@ use std::ffi::{c_char, c_uint};
 
 use nvml_wrapper_sys::bindings as c;
 
+use crate::playback::{self, Scene};
 use crate::scenario::Gpu;
-use crate::scene::{self, Scene};
 
 type Answer<T> = Result<T, c::nvmlReturn_t>;
 
@@ -65,7 +65,7 @@ fn ask<T>(
     device: c::nvmlDevice_t,
     question: impl FnOnce(&Scene, u32, &Gpu) -> Answer<T>,
 ) -> Answer<T> {
-    let (scene, index) = scene::enter_on(call, device)?;
+    let (scene, index) = playback::enter_on(call, device)?;
     let gpu = scene.scenario.gpu.get(index as usize).ok_or(INVALID)?;
     question(&scene, index, gpu)
 }

@@ -5,11 +5,11 @@ use std::ffi::{c_char, c_int, c_uint, c_ulong};
 use nvml_wrapper_sys::bindings as c;
 
 use super::{INVALID, NOT_SUPPORTED, OK, ask, handle, mig, pci, put, put_text, reading};
-use crate::scene;
+use crate::playback;
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlInit_v2() -> c::nvmlReturn_t {
-    match scene::enter("nvmlInit_v2") {
+    match playback::enter("nvmlInit_v2") {
         Ok(scene) if !scene.scenario.driver_loaded => {
             c::nvmlReturn_enum_NVML_ERROR_DRIVER_NOT_LOADED
         }
@@ -29,7 +29,7 @@ pub unsafe extern "C" fn nvmlInitWithFlags(_flags: c_uint) -> c::nvmlReturn_t {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlShutdown() -> c::nvmlReturn_t {
-    scene::enter("nvmlShutdown").map_or_else(|code| code, |_| OK)
+    playback::enter("nvmlShutdown").map_or_else(|code| code, |_| OK)
 }
 
 #[unsafe(no_mangle)]
@@ -37,7 +37,7 @@ pub unsafe extern "C" fn nvmlSystemGetDriverVersion(
     version: *mut c_char,
     length: c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = scene::enter("nvmlSystemGetDriverVersion");
+    let answer = playback::enter("nvmlSystemGetDriverVersion");
     // SAFETY: passes on the caller's buffer.
     unsafe {
         put_text(
@@ -53,7 +53,7 @@ pub unsafe extern "C" fn nvmlSystemGetNVMLVersion(
     version: *mut c_char,
     length: c_uint,
 ) -> c::nvmlReturn_t {
-    let answer = scene::enter("nvmlSystemGetNVMLVersion");
+    let answer = playback::enter("nvmlSystemGetNVMLVersion");
     // SAFETY: passes on the caller's buffer.
     unsafe {
         put_text(
@@ -66,14 +66,14 @@ pub unsafe extern "C" fn nvmlSystemGetNVMLVersion(
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlSystemGetCudaDriverVersion_v2(version: *mut c_int) -> c::nvmlReturn_t {
-    let answer = scene::enter("nvmlSystemGetCudaDriverVersion_v2");
+    let answer = playback::enter("nvmlSystemGetCudaDriverVersion_v2");
     // SAFETY: passes on the caller's pointer.
     unsafe { put(version, answer.map(|_| 12_080)) }
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> c::nvmlReturn_t {
-    let answer = scene::enter("nvmlDeviceGetCount_v2");
+    let answer = playback::enter("nvmlDeviceGetCount_v2");
     // SAFETY: passes on the caller's pointer.
     unsafe { put(count, answer.map(|s| s.scenario.gpu.len() as c_uint)) }
 }
@@ -83,8 +83,8 @@ pub unsafe extern "C" fn nvmlDeviceGetHandleByIndex_v2(
     index: c_uint,
     device: *mut c::nvmlDevice_t,
 ) -> c::nvmlReturn_t {
-    scene::open(index);
-    let answer = scene::enter_on("nvmlDeviceGetHandleByIndex_v2", handle(index));
+    playback::open(index);
+    let answer = playback::enter_on("nvmlDeviceGetHandleByIndex_v2", handle(index));
     // SAFETY: passes on the caller's pointer.
     unsafe { put(device, answer.map(|(_, index)| handle(index))) }
 }

@@ -1,9 +1,9 @@
 //! The main job on real data, while a leader and a node die: `make demo`.
 //!
-//! [`show`] is the play, [`Training`] the job on stage, [`Timeline`] what the audience reads.
+//! [`sequence`] is the play, [`Training`] the job on stage, [`Timeline`] what the audience reads.
 #![allow(clippy::print_stdout, clippy::print_stderr)] // a command line tool talks to its user
 
-mod show;
+mod sequence;
 mod timeline;
 mod training;
 
@@ -56,7 +56,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         .build()?;
     runtime.block_on(async {
         tokio::select! {
-            outcome = show::show(args) => outcome,
+            outcome = sequence::show(args) => outcome,
             // Leaving the future drops the cluster, which ends its processes.
             asked = asked_to_end() => {
                 asked?;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use berth_tests::figures;
+use berth_tests::stats;
 
 /// The play's clock and notebook.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ impl Timeline {
 
     /// A time for the end.
     pub(crate) fn time(&mut self, what: &str, time: Duration) {
-        self.figure(what, figures::seconds(time));
+        self.figure(what, stats::seconds(time));
     }
 
     /// Since the curtain rose.
@@ -41,6 +41,6 @@ impl Timeline {
 
     /// Every figure so far.
     pub(crate) fn table(&self) -> String {
-        figures::table(&["measured", "value"], &self.figures)
+        stats::table(&["measured", "value"], &self.figures)
     }
 }

@@ -231,7 +231,7 @@ async fn each_requeued_element_goes_on_from_its_latest_run() {
 async fn scripts_wait_through_a_rotation_of_the_key() {
     let dir = tempfile::tempdir().unwrap();
     let keys = dir.path().join("keys");
-    let mut new_key = Command::new(berth_tests::programs::Programs::find().unwrap().berth);
+    let mut new_key = Command::new(berth_tests::binaries::Programs::find().unwrap().berth);
     assert!(
         new_key
             .args(["secret", "new-key"])
@@ -285,7 +285,7 @@ async fn checkpoints_are_inherited_only_from_an_ended_job_of_the_same_user() {
 #[test]
 fn a_metrics_token_goes_into_the_named_tls_dir() {
     let (programs, dir) = (
-        berth_tests::programs::Programs::find().unwrap(),
+        berth_tests::binaries::Programs::find().unwrap(),
         tempfile::tempdir().unwrap(),
     );
     let mut berth = std::process::Command::new(programs.berth);

@@ -13,8 +13,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use berth_proto::v1::{JobState, NodeState};
+use berth_tests::binaries::Programs;
 use berth_tests::cluster::Output;
-use berth_tests::programs::Programs;
 use berth_tests::{Client, Cluster, Plan, spec, wait};
 use serde_json::Value;
 

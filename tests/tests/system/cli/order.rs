@@ -3,8 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 
 use berth_proto::v1::JobState;
+use berth_tests::binaries::Programs;
 use berth_tests::cluster::{Cluster, Plan};
-use berth_tests::programs::Programs;
 use berth_tests::wait;
 
 use super::{SOON, fails, job_file, json, ok, small, submit};

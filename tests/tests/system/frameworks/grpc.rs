@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use berth_proto::v1::{Job, JobState};
-use berth_tests::launched;
+use berth_tests::examples;
 
 const SOON: Duration = Duration::from_secs(200);
 
@@ -24,8 +24,8 @@ fn writer(job: &Job) -> Option<&String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_workflow_with_torchrun_is_scaled_and_loses_a_node() {
-    let environment = launched::isolated_environment("training").unwrap();
-    let mut cluster = launched::cluster_that_loses_nodes().await.unwrap();
+    let environment = examples::isolated_environment("training").unwrap();
+    let mut cluster = examples::cluster_that_loses_nodes().await.unwrap();
     let client = cluster.client().unwrap();
     let (sources, folder) = (
         Path::new(env!("CARGO_MANIFEST_DIR")).join(".."),

@@ -1,6 +1,6 @@
 //! Real frameworks start by their launchers. `make frameworks` runs all of them.
 
-use berth_tests::launched::{self, Example};
+use berth_tests::examples::{self, Example};
 
 async fn run(name: &str) {
     Example::isolate(&[Example::named(name).unwrap()]).unwrap();
@@ -25,9 +25,9 @@ async fn pmix() {
 /// Its other ranks wait in `MPI_Finalize` or at a barrier, and would do so for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rank_that_leaves_ends_its_job_under_pmix() {
-    let environment = launched::isolated_environment("mpi").unwrap();
+    let environment = examples::isolated_environment("mpi").unwrap();
     let active = format!("env.VIRTUAL_ENV={}", environment.display());
-    let cluster = launched::cluster().await.unwrap();
+    let cluster = examples::cluster().await.unwrap();
     for (leaves, code) in [
         ("world.Abort(7)", 7),
         ("os._exit(0)", 1),

@@ -7,7 +7,7 @@ mod resizing;
 mod single_worker;
 mod slurm;
 
-use berth_tests::launched::isolated_environment;
+use berth_tests::examples::isolated_environment;
 
 use crate::script::{command, passes};
 

@@ -1,6 +1,6 @@
 //! Slurm's real clients, and steps in images.
 
-use berth_tests::launched::environment;
+use berth_tests::examples::environment;
 
 use crate::script::passes;
 use crate::slurm::python;

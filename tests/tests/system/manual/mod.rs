@@ -11,7 +11,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::programs::Programs;
+use berth_tests::binaries::Programs;
 
 use page::{Block, Page};
 use shell::Shell;

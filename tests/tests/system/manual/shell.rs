@@ -4,7 +4,7 @@ use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 
-use berth_tests::programs::Programs;
+use berth_tests::binaries::Programs;
 use berth_tests::scratch::Scratch;
 use berth_tests::wait;
 

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use berth_tests::binaries::Programs;
 use berth_tests::process::Daemon;
-use berth_tests::programs::Programs;
 use berth_tests::scratch::Scratch;
 use berth_tests::wait;
 

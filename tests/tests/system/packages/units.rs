@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 
-use berth_tests::programs::Programs;
+use berth_tests::binaries::Programs;
 
 use super::pack::{package, repository, run};
 use crate::service::unit;

@@ -6,7 +6,7 @@ use berth_api::views::{GpuTile, JobName, NodeTiles};
 use berth_state::{Node, State};
 use berth_types::{GpuDigest, HealthStage, JobId, MILLI, NodeState};
 
-use super::holdings::name_of;
+use super::allocations::name_of;
 
 fn read(tile: &mut GpuTile, digest: &GpuDigest) {
     let small = |value: u64| u32::try_from(value).ok();

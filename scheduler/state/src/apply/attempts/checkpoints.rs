@@ -6,7 +6,7 @@
 
 use berth_types::{AttemptEnd, CheckpointRecord, Epoch, JobId, Progress};
 
-use super::settle::EXIT_REQUEUE;
+use super::completion::EXIT_REQUEUE;
 use crate::apply::transition::short;
 use crate::apply::{CommandResult, Rejection, transition::Transition};
 

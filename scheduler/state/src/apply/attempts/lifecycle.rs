@@ -7,7 +7,7 @@ use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Epoch, JobId, NodeId, Outcome, TaskPhase, TaskRecord,
 };
 
-use super::settle::may_run_again;
+use super::completion::may_run_again;
 use crate::apply::scale::resized_text;
 use crate::apply::{Rejection, transition::Transition};
 use crate::checkpoint::copies::within_reach;

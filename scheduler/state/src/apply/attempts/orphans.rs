@@ -13,7 +13,7 @@ use berth_types::{
     TaskPhase, TaskPlacement, TaskRecord,
 };
 
-use super::settle::remember;
+use super::completion::remember;
 use crate::apply::Rejection;
 use crate::apply::transition::{Transition, short};
 use crate::command::RELEASE_0_5;

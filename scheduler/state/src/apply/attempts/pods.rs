@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use berth_types::job_rules::RELEASE_0_5;
 use berth_types::pods::{
     PodNews, PodRef, PodReport, PodStep, PodStop, PodTakeover, Pods, StopKind,
 };
-use berth_types::rules::RELEASE_0_5;
 use berth_types::{
     AttemptEnd, AttemptPhase, JobId, NodeId, Outcome, TaskExit, TaskInventory, TaskKey, TaskPhase,
     TaskPlacement,

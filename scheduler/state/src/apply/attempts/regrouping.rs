@@ -16,7 +16,7 @@ use berth_types::{
     TaskRecord, TimeClass,
 };
 
-use super::settle::{EXIT_REQUEUE, MAX_NODE_FAULTS};
+use super::completion::{EXIT_REQUEUE, MAX_NODE_FAULTS};
 use crate::apply::Rejection;
 use crate::apply::plan::check_kept_places;
 use crate::apply::scale::workers_text;

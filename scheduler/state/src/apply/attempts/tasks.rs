@@ -9,16 +9,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use berth_types::rules::RELEASE_0_5;
+use berth_types::job_rules::RELEASE_0_5;
 use berth_types::unreleased::TERMS_SINCE;
 use berth_types::{
     AttemptEnd, AttemptPhase, JobId, LostNodeRule, NodeId, Rank, TaskExit, TaskInventory, TaskKey,
     TaskPhase,
 };
 
+use super::completion::may_run_again;
 use super::fencing::lost_nodes;
 use super::lifecycle::is_to_run_again;
-use super::settle::may_run_again;
 use crate::apply::transition::short;
 use crate::apply::{Rejection, transition::Transition};
 use crate::ledger::Account;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::messages::Occasion;
+use berth_types::notifications::Occasion;
 use berth_types::units::exact_duration;
 use berth_types::unreleased::USAGE_SINCE;
 use berth_types::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use berth_types::allotment::USUAL_QOS;
+use berth_types::slurm_env::USUAL_QOS;
 use berth_types::units::counted;
 use berth_types::{DEFAULT_QUEUE, Fault, JobId, Period, QueueConfig, Resource, SiteConfig, TeamId};
 

@@ -6,7 +6,7 @@ use berth_types::{MasterId, MasterInfo, NodeId};
 use crate::apply::Rejection;
 use crate::apply::transition::Transition;
 use crate::command::RELEASE_0_5;
-use crate::records::order::ORDER_SINCE;
+use crate::records::eligibility::ORDER_SINCE;
 
 impl Transition<'_> {
     pub(in crate::apply) fn bootstrap(

@@ -6,10 +6,10 @@ use berth_types::array::READY_ELEMENTS;
 use berth_types::unreleased::AS_WRITTEN_SINCE;
 use berth_types::{AttemptEnd, Dependency, Element, Indices, JobId, JobSpec, Outcome, When};
 
+use crate::apply::attempts::completion::EXIT_REQUEUE;
 use crate::apply::attempts::lifecycle::by;
-use crate::apply::attempts::settle::EXIT_REQUEUE;
 use crate::apply::{Rejection, transition::Transition};
-use crate::records::order::element_spec;
+use crate::records::eligibility::element_spec;
 use crate::{ArrayProgress, Job};
 
 /// More elements become jobs once so few are ready.

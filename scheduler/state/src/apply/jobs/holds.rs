@@ -1,8 +1,8 @@
 //! Jobs that wait for somebody's word.
 
 use berth_types::JobId;
-use berth_types::messages::Occasion;
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
+use berth_types::notifications::Occasion;
 
 use crate::apply::Rejection;
 use crate::apply::attempts::lifecycle::by;

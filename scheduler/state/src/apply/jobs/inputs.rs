@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::supply::{MAX_SOURCE_BYTES, MAX_STORED_DATASETS};
+use berth_types::job_inputs::{MAX_SOURCE_BYTES, MAX_STORED_DATASETS};
 use berth_types::{ImageSource, JobId, Outcome, SupplyNote};
 
 use crate::apply::Rejection;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_types::rules::{GUARANTEES_SINCE, RELEASE_0_3};
-use berth_types::script::SCRIPT_STEP;
+use berth_types::job_rules::{GUARANTEES_SINCE, RELEASE_0_3};
+use berth_types::slurm_job::SCRIPT_STEP;
 use berth_types::{
     Attempt, AttemptEnd, AttemptPhase, Delivery, Epoch, Fault, HeldFor, JobId, MILLI, Rank,
     Recipients, StepExit, StepRecord, TaskExit,

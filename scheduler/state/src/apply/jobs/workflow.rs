@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_types::rules::RELEASE_0_3;
+use berth_types::job_rules::RELEASE_0_3;
 use berth_types::workflow::Graph;
 use berth_types::{Dependency, Fault, JobId, JobSpec, When};
 

@@ -19,8 +19,8 @@ use berth_types::{
 
 use crate::Job;
 use crate::apply::Rejection;
+use crate::apply::attempts::completion::may_run_again;
 use crate::apply::attempts::lifecycle::is_to_run_again;
-use crate::apply::attempts::settle::may_run_again;
 use crate::apply::transition::{Transition, short};
 use crate::health::failures;
 use crate::health::failures::Failure;

@@ -5,7 +5,7 @@
 
 use berth_types::GpuDigest;
 
-use crate::health::signs::HARDWARE_SLOWDOWN;
+use crate::health::monitor::HARDWARE_SLOWDOWN;
 
 /// What happened within about an hour, and within about a day.
 const HOUR_MS: f64 = 3_600_000.0;

@@ -1,0 +1,154 @@
+//! `berth-agent script`: gives a batch script its login environment, limits and standard input, and then becomes it.
+//!
+//! It is the task's first process, so it has the job's account and cgroup. Scripts that need none of this start without it.
+
+use std::fs::File;
+use std::io::{self, Error, Read, Seek, Write};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use berth_types::slurm_job::LOGIN_VARIABLE;
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use crate::launch::plan::Env;
+use crate::launch::slurm::{BASH_ENV, OWN_BASH_ENV};
+
+/// The variable with the script's process id.
+pub(crate) const TASK_PID: &str = "SLURM_TASK_PID";
+/// Longest that a login may take, as under Slurm.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Separates what profiles print from the variables.
+const MARK: &str = "berth-login-environment";
+/// Variables that describe the login shell's own process.
+const OF_SHELL: [&str; 4] = ["_", "PWD", "OLDPWD", "SHLVL"];
+
+/// The arguments of `berth-agent script`.
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// The file for standard input.
+    #[arg(long)]
+    input: Option<PathBuf>,
+    /// A variable that only has the node's default, which the login environment replaces.
+    #[arg(long)]
+    default: Vec<String>,
+    /// The script and its arguments.
+    #[arg(last = true, required = true)]
+    command: Vec<String>,
+}
+
+/// Becomes the script.
+///
+/// # Errors
+/// Always, if it returns.
+pub fn run(options: &Options) -> io::Result<std::convert::Infallible> {
+    let (mut env, mut warnings) = (Env::from_iter(std::env::vars()), Vec::new());
+    if env.get(LOGIN_VARIABLE).is_some_and(|value| value == "1") {
+        match login(&env) {
+            Ok(login) => merge(&mut env, login, &options.default),
+            Err(error) => warnings.push(format!(
+                "the script runs without the login environment: {error}"
+            )),
+        }
+    }
+    let mut script = Command::new(&options.command[0]);
+    warnings.extend(berth_host::limits::apply(&mut script, |name| {
+        env.remove(name)
+    }));
+    for warning in warnings {
+        writeln!(io::stderr(), "berth: warning: {warning}")?;
+    }
+    if let Some(file) = &options.input {
+        script.stdin(
+            File::open(file).map_err(|error| {
+                Error::other(format!("cannot read {}: {error}", file.display()))
+            })?,
+        );
+    }
+    env.insert(TASK_PID.to_owned(), std::process::id().to_string());
+    let error = script
+        .args(&options.command[1..])
+        .env_clear()
+        .envs(env)
+        .exec();
+    Err(Error::other(format!(
+        "cannot run the script; check its `#!` line: {error}"
+    )))
+}
+
+/// What the submitter and the job have set wins.
+fn merge(env: &mut Env, login: Env, defaults: &[String]) {
+    for (name, value) in login {
+        match env.get_mut(&name) {
+            _ if OF_SHELL.contains(&name.as_str()) => {}
+            None => _ = env.insert(name, value),
+            Some(_) if name == BASH_ENV => _ = env.entry(OWN_BASH_ENV.to_owned()).or_insert(value),
+            Some(_) if !defaults.contains(&name) => {}
+            // Slurm's commands stay first, and the node's other directories come last.
+            Some(path) if name == "PATH" => {
+                let mut dirs = path.split(':');
+                let first = dirs.next().into_iter().chain(value.split(':'));
+                let others = dirs.filter(|dir| !value.split(':').any(|known| known == *dir));
+                *path = Vec::from_iter(first.chain(others)).join(":");
+            }
+            Some(default) => *default = value,
+        }
+    }
+}
+
+/// The variables of a login shell, started as `su -` starts it.
+fn login(task: &Env) -> io::Result<Env> {
+    let account = berth_accounts::by_uid(rustix::process::geteuid().as_raw())
+        .ok()
+        .flatten();
+    // Sites keep users off their nodes with a shell such as `nologin`.
+    let shell = account
+        .map(|account| account.shell)
+        .filter(|shell| shell.ends_with("sh"));
+    let shell = shell.unwrap_or_else(|| "/bin/bash".to_owned());
+    let home = task.get("HOME").filter(|home| Path::new(home).is_dir());
+    // Not a pipe, which a daemon that a profile starts would hold open.
+    let mut output = File::from(memfd_create("login", MemfdFlags::CLOEXEC)?);
+    let mut child = Command::new(&shell)
+        .arg0(format!("-{}", shell.rsplit('/').next().unwrap_or_default()))
+        .args(["-c", &format!("echo {MARK}; exec /usr/bin/env -0")])
+        .env_clear()
+        .envs(
+            ["HOME", "USER", "LOGNAME"]
+                .into_iter()
+                .filter_map(|name| task.get_key_value(name)),
+        )
+        .envs([
+            ("SHELL", shell.as_str()),
+            ("PATH", "/usr/local/bin:/usr/bin:/bin"),
+        ])
+        .current_dir(home.map_or("/", String::as_str))
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(Stdio::null())
+        .spawn()?;
+    let began = Instant::now();
+    while child.try_wait()?.is_none() {
+        if began.elapsed() > LOGIN_TIMEOUT {
+            child.kill().and_then(|()| child.wait())?;
+            return Err(Error::other(format!(
+                "{shell} took longer than {LOGIN_TIMEOUT:?}"
+            )));
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    let mut printed = Vec::new();
+    output.rewind()?;
+    output.read_to_end(&mut printed)?;
+    let printed = String::from_utf8_lossy(&printed);
+    let (_, variables) = printed
+        .split_once(&format!("{MARK}\n"))
+        .ok_or_else(|| Error::other(format!("a profile ends {shell}")))?;
+    let pairs = variables
+        .split('\0')
+        .filter_map(|pair| pair.split_once('='));
+    Ok(pairs
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect())
+}

@@ -1,0 +1,79 @@
+//! Brings a batch split to every rank through the log, so that no leader change or broken connection leaves ranks disagreeing.
+
+use std::collections::BTreeSet;
+
+use berth_state::Job;
+use berth_state::command::Command;
+use berth_state::operations::{BatchSplit, OperationStep};
+use berth_types::Shares;
+
+use super::Pace;
+use super::mitigation::Coming;
+use crate::leader::Leader;
+
+/// How far an attempt's newest split has come.
+#[derive(Default)]
+pub(super) struct BatchSplitProgress {
+    pub(super) unproposed: Option<BatchSplit>,
+    /// Identifies the split that `sessions` have.
+    from_step: u64,
+    sessions: BTreeSet<u64>,
+}
+
+impl Leader<'_> {
+    pub(super) fn advance_split(&mut self, job: &Job, pace: &mut Pace) {
+        if let Some(split) = pace.splits.unproposed.take() {
+            let step = OperationStep::SplitBatch(job.id, split.clone());
+            if !self.proposals.offer(Command::RecordOperation(step), None) {
+                // The cluster version is too low to log it.
+                self.send_splits(job, &[&split], &mut BTreeSet::new());
+            }
+        }
+        let logged = self
+            .state
+            .operations
+            .splits
+            .get(&job.id)
+            .into_iter()
+            .flatten();
+        let mut splits = Vec::from_iter(
+            logged.filter(|split| (split.epoch, split.generation) == (pace.epoch, pace.generation)),
+        );
+        let Some(&newest) = splits.last() else {
+            return;
+        };
+        if pace.splits.from_step != newest.from_step {
+            pace.splits.from_step = newest.from_step;
+            pace.splits.sessions.clear();
+            pace.coming.get_or_insert_with(|| Coming {
+                from_step: newest.from_step,
+                parts: newest
+                    .parts
+                    .iter()
+                    .map(|part| f64::from(*part) / 1000.0)
+                    .collect(),
+            });
+        }
+        // A task keeps its last two messages, so repeating only the newest would displace the split that is still in force.
+        if pace.beat.step() >= newest.from_step {
+            splits = vec![newest];
+        }
+        self.send_splits(job, &splits, &mut pace.splits.sessions);
+    }
+
+    fn send_splits(&mut self, job: &Job, splits: &[&BatchSplit], sent: &mut BTreeSet<u64>) {
+        for task in job.attempt.iter().flat_map(|attempt| &attempt.tasks) {
+            if let Some((id, session)) = self.agents.of_node(task.placement.node)
+                && sent.insert(id)
+            {
+                session.out.shares.extend(splits.iter().map(|split| Shares {
+                    job: job.id,
+                    epoch: split.epoch,
+                    from_step: split.from_step,
+                    parts: split.parts.clone(),
+                }));
+                self.agents.dirty.insert(id);
+            }
+        }
+    }
+}

@@ -1,0 +1,13 @@
+//! The twin: small workloads with known answers.
+
+mod faults;
+mod fixtures;
+mod forecasts;
+mod initial_state;
+mod isolated;
+mod models;
+mod modes;
+mod pools;
+mod queues;
+mod randomised;
+mod rounds;

@@ -1,0 +1,156 @@
+//! Warnings about options that do not have Slurm's effect, where that can change a result.
+
+use berth_types::slurm_env::CLUSTER_NAME;
+use berth_types::{HeldFor, JobSpec};
+
+use crate::options::Options;
+use crate::values;
+
+/// Options of `srun` that only a job of its own has.
+const OF_JOBS: &str = "begin deadline dependency hold signal";
+/// Options that are the same for all programs of a step.
+pub const OF_WHOLE_STEP: &str = "chdir container-image container-mounts container-name container-workdir epilog export mpi multi-prog
+    open-mode prolog propagate task-epilog task-prolog";
+
+/// Pairs of options that decide the same thing.
+const CLASHING: [(&str, &str); 7] = [
+    ("cpus-per-gpu", "cpus-per-task"),
+    ("gpus-per-socket", "gres"),
+    ("gpus-per-socket", "gpus-per-node"),
+    ("ntasks-per-gpu", "gpus-per-socket"),
+    ("ntasks-per-gpu", "gpus-per-task"),
+    ("ntasks-per-gpu", "ntasks-per-node"),
+    ("exact", "whole"),
+];
+
+/// What happens instead, if that matters.
+fn instead(name: &str, value: &str) -> Option<&'static str> {
+    let is_this = |cluster| ["all", "", CLUSTER_NAME].contains(&cluster);
+    Some(match name {
+        "clusters" if !value.split(',').any(is_this) => "there is only this cluster",
+        "cpu-freq" | "gpu-freq" => "clock rates stay as they are",
+        "cpu-bind" | "mem-bind" if value.contains("map_") || value.contains("mask_") => {
+            "tasks are not bound to single cores"
+        }
+        "core-spec" | "thread-spec" if value != "0" => "no cores are set aside",
+        "sockets-per-node" | "cores-per-socket" | "extra-node-info" if value != "1" => {
+            "select nodes by --mincpus or --constraint"
+        }
+        "contiguous" | "switches" | "segment" => {
+            "to keep nodes close, use `within` in a #BERTH line"
+        }
+        "spread-job" => "the job gets the fewest nodes that hold it, unless you give --nodes",
+        "prefer" if !value.is_empty() => "select nodes by --constraint",
+        "batch" if !value.is_empty() => "the script runs on the job's first node",
+        "no-kill" if value != "off" => "the loss of a node stops the job",
+        "oom-kill-step" if value != "0" => "use --kill-on-bad-exit",
+        "resv-ports" => "no ports are reserved",
+        "mcs-label" | "context" => "jobs have no security labels",
+        "profile" if !value.eq_ignore_ascii_case("none") => "`berth job` shows a job's usage",
+        _ => return None,
+    })
+}
+
+/// For the options of any command.
+pub fn of_options(options: &Options) -> Vec<String> {
+    let warning = |(name, value)| Some(format!("--{name} is ignored: {}", instead(name, value)?));
+    let mut warnings = Vec::from_iter(options.by_name().into_iter().filter_map(warning));
+    let counts = [
+        options.get("gres").and_then(values::gres),
+        options.get("gpus-per-node").and_then(values::gpus),
+    ];
+    if let [Some((_, of_gres @ 1..)), Some((_, per_node))] = counts
+        && of_gres != per_node
+    {
+        warnings.push("--gres is ignored: --gpus-per-node applies".to_owned());
+    }
+    if options.has("gpus-per-socket") && !options.has("exclusive") && !options.has("quiet") {
+        warnings.push(
+            "--gpus-per-socket counts --sockets-per-node, not the sockets of the job's CPUs"
+                .to_owned(),
+        );
+    }
+    let clashing = CLASHING
+        .into_iter()
+        .filter(|(one, other)| options.has(one) && options.has(other));
+    warnings.extend(clashing.map(|(one, other)| {
+        format!("--{one} and --{other} decide the same thing, so one may have no effect")
+    }));
+    warnings
+}
+
+/// For the options of an `srun` within a job.
+pub fn of_step(options: &Options) -> Vec<String> {
+    let mut warnings = of_options(options);
+    let of_jobs = options.only(OF_JOBS);
+    warnings.extend(
+        of_jobs
+            .by_name()
+            .into_keys()
+            .map(|name| format!("--{name} is ignored: it applies to jobs, and this is a step")),
+    );
+    warnings
+}
+
+/// For a later program of a step whose first has `first`.
+pub fn of_component(first: &Options, later: &Options) -> Vec<String> {
+    let differing = OF_WHOLE_STEP
+        .split_whitespace()
+        .filter(|name| later.has(name) && first.get(name) != later.get(name));
+    differing
+        .map(|name| {
+            format!("--{name} is ignored after `:`: that of the first program applies to all")
+        })
+        .collect()
+}
+
+/// For a job with several components, whose script or caller may count on an id for each.
+pub(crate) fn of_heterogeneous(spec: &JobSpec, options: &Options) -> Option<String> {
+    let text = match spec.array {
+        _ if spec.groups.len() < 2 => return None,
+        Some(_) => {
+            "Slurm rejects an array of heterogeneous jobs; here each element has all components"
+        }
+        None if options.has("quiet") || spec.is_held_for(HeldFor::Step) => return None,
+        None => "the components share one job id and end together: name one as ID+OFFSET",
+    };
+    Some(text.to_owned())
+}
+
+/// True if [`of_gpus`] may have something to say once masters have laid the job out.
+pub fn may_round_gpus(spec: &JobSpec) -> bool {
+    let mut layouts = spec
+        .groups
+        .iter()
+        .filter_map(|group| group.layout.as_deref());
+    layouts.any(|layout| layout.gpus > 0 || layout.gpus_per_task > 0 || layout.tasks_per_gpu > 0)
+}
+
+/// For a job that holds other numbers of GPUs than its options say.
+pub fn of_gpus(spec: &JobSpec) -> Vec<String> {
+    let warning = |group: &berth_types::GroupSpec| {
+        let layout = group
+            .layout
+            .as_deref()
+            .filter(|layout| !layout.whole_nodes)?;
+        let (nodes, each) = (group.min_workers, group.resources.devices());
+        let tasks = layout.tasks_on(nodes).unwrap_or(nodes);
+        let totals = [
+            layout.gpus,
+            layout.gpus_per_node.saturating_mul(nodes),
+            layout.gpus_per_task.saturating_mul(tasks),
+            tasks
+                .checked_div(layout.tasks_per_gpu)
+                .map_or(0, |_| tasks.div_ceil(layout.tasks_per_gpu)),
+        ];
+        let (held, if_even) = (spec.gpus_of(group, nodes), each.saturating_mul(nodes));
+        let Some(asked) = totals.into_iter().find(|total| (1..held).contains(total)) else {
+            let is_by_gpu = layout.cpus_per_gpu > 0 || layout.mem_per_gpu_bytes > 0;
+            return (held < if_even && is_by_gpu).then(|| format!("the job holds {held} GPUs, but CPUs and memory for {if_even}: each node gives those of the fullest"));
+        };
+        Some(format!(
+            "the job holds {held} GPUs instead of {asked}: each node gives the most that any option or node needs"
+        ))
+    };
+    spec.groups.iter().filter_map(warning).collect()
+}
